@@ -24,18 +24,20 @@ pub use crate::compat::in_assignment_diff::*;
 /// The agent's state for one container VM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LocalVm {
-    /// The run is being checked for a prior start, or is starting, running or stopping.
+    /// The run is active: the agent is checking whether it was started before, or it is starting,
+    /// running or stopping.
     Run { epoch: Epoch, ending: StopSent },
-    /// The run has ended. `told` is true if its exit was reported to this session or is queued.
+    /// The run has ended. `told` is true if its exit was reported, or is queued for reporting, in
+    /// the current session with the leader.
     Ended { epoch: Epoch, told: bool },
     /// The container's directory is being deleted, or the deletion is waiting for a retry.
     Discarding,
-    /// The container's directory has been deleted. `told` is true if that was reported to this
-    /// session or is queued.
+    /// The container's directory has been deleted. `told` is true if the deletion was reported, or
+    /// is queued for reporting, in the current session with the leader.
     Discarded { told: bool },
 }
 
-/// The stop order already sent to a run.
+/// The stop, kill or freeze order, if any, that the agent has already sent to a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StopSent {
     /// No stop order has been sent.
@@ -74,7 +76,7 @@ pub enum DiffStep {
         container: ContainerId,
         datastore: DatastoreId,
     },
-    /// Report an exit that the current session has not received.
+    /// Report a run's exit that has not been reported in the current session with the leader.
     ReportExit {
         container: ContainerId,
         epoch: Epoch,
@@ -104,8 +106,9 @@ impl DiffStep {
     }
 }
 
-/// Returns the steps that move `local` towards `assignment`, in id order. `None` means that this
-/// session has not received an assignment yet, and any earlier assignment may be stale.
+/// Returns the steps that bring `local` in line with `assignment`, in container id order. If
+/// `assignment` is `None`, the current session with the leader has delivered none yet, and there
+/// are no steps, because an earlier one may be stale.
 pub fn diff(
     local: &BTreeMap<ContainerId, LocalVm>,
     assignment: Option<&Assignment>,
@@ -135,8 +138,8 @@ fn step_for_order(
         Want::Stop { run, order: stop } => {
             keep_running(container, local, order, run, RunIntent::Stop(*stop))
         }
-        // Never start a migrating run, because the other host may own it. `migrations` handles the
-        // remaining steps.
+        // Never start a migrating run, because the migration's other host may own it. The
+        // `migrations` module computes the steps of the migration itself.
         Want::Send { run, .. } | Want::Receive { run, .. } => {
             let step = keep_running(container, local, order, run, RunIntent::Run);
             step.filter(|step| !matches!(step, DiffStep::Start { .. }))
@@ -195,9 +198,9 @@ fn keep_running(
             (!sent).then_some(DiffStep::ReportExit { container, epoch: *epoch })
         }
         Some(LocalVm::Ended { epoch, .. }) if *epoch < order.epoch => Some(start()),
-        // An order for an older epoch than this host has seen comes from a cell that lost the
-        // record of a start. Stopping a run is irreversible, so leave it for an operator to
-        // inspect.
+        // The order's epoch is older than this host's run, so the cell has lost its record of
+        // starting that run. Do nothing: stopping the run is irreversible, and an operator should
+        // inspect it first.
         Some(LocalVm::Run { .. } | LocalVm::Ended { .. }) => None,
         Some(LocalVm::Discarding) => None,
     }

@@ -22,7 +22,8 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
-/// Time without a leader before probing starts. Longer than an election.
+/// Time without a leader after which the host starts probing its connectivity. Longer than a leader
+/// election.
 const PROBE_DELAY: Duration = Duration::from_secs(2);
 /// Probe timeout, long enough to retransmit a lost first packet.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -115,8 +116,8 @@ async fn probe_peer(address: &str) -> ProbeReply {
     ProbeReply::Silence
 }
 
-/// Whether `address` belongs to this host. The kernel uses a local address as its own source
-/// address, which a connected UDP socket reveals without sending anything.
+/// Whether `address` belongs to this host. Connects a UDP socket to it, which sends nothing, and
+/// checks whether the kernel chose that same address as the source.
 fn is_own(address: SocketAddr) -> bool {
     let any = match address {
         SocketAddr::V4(_) => IpAddr::from(Ipv4Addr::UNSPECIFIED),

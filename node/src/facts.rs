@@ -39,13 +39,13 @@ use tokio::sync::watch;
 #[doc(hidden)]
 pub use crate::compat::in_facts::*;
 
-/// Facts that do not change while the node runs.
+/// Properties of this host that do not change while the node runs.
 pub struct StaticHostFacts {
     pub accelerator: Accelerator,
     pub cpu: Option<GuestCpu>,
     /// Name and version of the hypervisor.
     pub hypervisor: String,
-    /// Compatibility key. Hosts with equal keys can migrate VMs to each other.
+    /// Live migration compatibility string. Hosts with equal strings can migrate VMs to each other.
     pub compatibility: String,
     /// `address:port` that schedulers dial for streams.
     pub stream_address: String,
@@ -56,11 +56,12 @@ pub struct StaticHostFacts {
     pub guard: FencingSafeguards,
 }
 
-/// The status of the safeguards that keep a fenced run on this host from writing to its disks
-/// alongside its successor.
+/// The status of the safeguards (watchdog, leases, disk locks) that keep a fenced run on this host
+/// from writing to its disks while its replacement runs elsewhere.
 #[derive(Clone)]
 pub struct FencingSafeguards {
-    /// Whether the keeper reports that a watchdog enforces its fences.
+    /// Whether the keeper reports that a watchdog resets this host if the keeper cannot apply a
+    /// fence in time.
     pub is_strong: watch::Receiver<bool>,
     /// The keeper's late or lost leases, keyed by datastore name.
     pub late: watch::Receiver<BTreeMap<String, LeaseState>>,
@@ -73,12 +74,12 @@ pub struct FactsCollector {
     static_facts: StaticHostFacts,
     registrar: Registrar,
     metrics: NodeMetrics,
-    /// The last information reported by the switch. Cached because the switch keeps running while
-    /// the node's connection to it is briefly lost.
+    /// The last information reported by the host's switch process. It stays valid while the node is
+    /// briefly disconnected from the switch, because the switch keeps running.
     switch: Option<SwitchInfo>,
 }
 
-/// A standard kernel file could not be read.
+/// A kernel file that describes this host could not be read.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot read {path} on this host")]
 pub struct FactsError {
@@ -238,9 +239,9 @@ pub fn capacity(settings: &Settings) -> Result<Resources, FactsError> {
     })
 }
 
-/// Splits `capacity` among the NUMA nodes in proportion to their CPUs and memory, so that the
-/// host's reserve is taken from all nodes evenly. Rounding remainders belong to no node. Nodes
-/// without CPUs or memory cannot be bound to, and are omitted.
+/// Splits `capacity` among the NUMA nodes in proportion to their CPUs and memory, so that every
+/// node contributes to the resources reserved for the host itself. Rounding remainders belong to no
+/// node. Nodes without CPUs or memory are omitted, because a VM cannot be bound to them.
 fn numa_nodes(topology: &Topology, capacity: Resources) -> Vec<NumaNode> {
     let processors: u64 = topology.nodes.iter().map(|node| node.processors.len() as u64).sum();
     let memory: Bytes = topology.nodes.iter().map(|node| node.memory).sum();
@@ -297,7 +298,8 @@ mod tests {
             node(2, 0..0, Bytes::gib(2)),
         ];
         let topology = Topology { cores: 4, threads: 8, nodes };
-        // Half of the 8 GiB and 8 CPUs is reserved.
+        // Half of the topology's 8 GiB and 8 CPUs is reserved for the host, which leaves this
+        // capacity for VMs.
         let capacity = Resources { cpu: MilliCpus(4000), memory: Bytes::gib(4) };
         let shares = numa_nodes(&topology, capacity);
         let of = |cpu, memory| Resources { cpu: MilliCpus(cpu), memory: Bytes::mib(memory) };

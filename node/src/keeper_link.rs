@@ -28,9 +28,9 @@ pub struct KeeperClient {
     pub run_directory: PathBuf,
     /// The heartbeat to send to the keeper.
     pub word: watch::Receiver<NodeHeartbeat>,
-    /// Whether a watchdog enforces the keeper's fences.
+    /// Whether a watchdog resets this host if the keeper cannot apply a fence in time.
     pub is_strong: watch::Sender<bool>,
-    /// Leases that are slow or gone, by datastore name.
+    /// This host's leases whose renewal is late or that have expired, by datastore name.
     pub late: watch::Sender<BTreeMap<String, LeaseState>>,
     pub agent: Mailbox<ListRuns>,
     pub metrics: NodeMetrics,
@@ -79,8 +79,8 @@ impl KeeperClient {
                     KeeperStatus { judgement, ..KeeperStatus::default() }
                 }
             };
-            // Count as connected only after a reply: a keeper of an older release completes the
-            // handshake and then disconnects.
+            // Mark the keeper as connected only after its first reply, because a keeper of an older
+            // release completes the handshake and then disconnects.
             if self.metrics.keeper_connected.get() == 0 {
                 tracing::info!("connected to the keeper");
                 self.metrics.keeper_connected.set(1);
@@ -134,7 +134,8 @@ impl KeeperClient {
                 let grace_seconds = stop.grace_seconds;
                 tracing::warn!(%container, %epoch, grace_seconds, "stopping a fenced run");
             }
-            // Reserve the last second for the guest to flush its disks.
+            // Shorten the fenced run's grace period by one second, which the guest needs to flush
+            // its disks. If no time is left, kill the run.
             match stop.grace_seconds.checked_sub(1) {
                 None => run.kill(),
                 Some(seconds) if is_new => {

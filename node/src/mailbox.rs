@@ -7,13 +7,14 @@ use actix::dev::ToEnvelope;
 use actix::{Actor, Addr, Handler, Message, Recipient};
 use berth_metrics::IntGauge;
 
-/// A message that counts as queued until it is taken or its mailbox is dropped.
+/// An actor message. The mailbox's gauge counts it as queued until the handler takes it or the
+/// mailbox is dropped.
 pub struct Posted<M> {
     message: M,
     waiting: QueuedGuard,
 }
 
-/// Counts a message as queued until it is dropped.
+/// Counts a message in the mailbox's queue length gauge until this guard is dropped.
 struct QueuedGuard(IntGauge);
 
 impl Drop for QueuedGuard {

@@ -84,7 +84,8 @@ async fn metrics(registry: Data<Registry>) -> HttpResponse {
     }
 }
 
-/// Reports only that the node is alive. A metric shows whether the node has a session.
+/// Reports only that the node is alive. Whether it has a session with the leader is reported by a
+/// metric instead.
 async fn healthz() -> HttpResponse {
     HttpResponse::Ok().body("ok\n")
 }

@@ -43,19 +43,22 @@ struct SharedNetworks {
     locked: Mutex<NetworksState>,
     desired: watch::Sender<Option<Arc<NetworkState>>>,
     status: watch::Sender<SwitchStatus>,
-    /// Set once the task that serves the switch has started.
+    /// Channel for DHCP lease requests to the task that communicates with the switch. Set once that
+    /// task has started.
     lease_requests: OnceLock<mpsc::UnboundedSender<LeaseRequest>>,
 }
 
 struct NetworksState {
     state: NetworkState,
-    /// Addresses that the operator blocks, in addition to the schedulers' addresses.
+    /// Addresses that the operator has configured as unreachable for guests. The schedulers'
+    /// addresses are blocked in addition.
     closed: BTreeSet<IpAddr>,
-    /// NIC socket IDs of VMs from a previous node process that this process has not yet plugged or
-    /// unplugged. Only the switch knows their networks. `None` once the switch has reported its
-    /// state.
+    /// IDs of the NIC sockets of VMs that a previous node process started, and that this process
+    /// has not yet plugged or unplugged. Their network configuration must be restored from the
+    /// switch. `None` once the switch has reported its state.
     inherited_sockets: Option<BTreeSet<String>>,
-    /// Whether a leader has sent the network directory.
+    /// Whether a leader has sent the network directory: the networks, members and published ports
+    /// that this host's switch needs.
     has_directory: bool,
 }
 
@@ -96,7 +99,8 @@ impl Networks {
         tokio::join!(self.adopt_switch_state(), client);
     }
 
-    /// Waits for the switch's current state and adopts it as the starting point.
+    /// Waits for the switch to report its current network state, and adopts that as this node's
+    /// initial desired state.
     async fn adopt_switch_state(&self) {
         let mut status = self.0.status.subscribe();
         let reached = status.wait_for(|status| status.uses.is_some()).await;
@@ -110,7 +114,8 @@ impl Networks {
         if switch::socket(&self.0.run_directory).exists() {
             let mut status = self.0.status.subscribe();
             let reached = status.wait_for(|status| status.uses.is_some());
-            // On timeout, the switch's address is reported to the cell later.
+            // A timeout is harmless: the switch's address is reported to the cell once it becomes
+            // known.
             let _ = tokio::time::timeout(SWITCH_TIMEOUT, reached).await;
         }
     }
@@ -121,7 +126,8 @@ impl Networks {
         self.0.status.borrow().address()
     }
 
-    /// Returns the switch's self-description. `None` while the node is not connected to the switch.
+    /// Returns the information that the switch has reported about itself. `None` while the node is
+    /// not connected to the switch.
     pub fn switch_info(&self) -> Option<SwitchInfo> {
         self.0.status.borrow().introduction.clone()
     }
@@ -134,13 +140,13 @@ impl Networks {
     /// Waits until the switch has an address that differs from `known`.
     pub async fn wait_for_address_change(&self, known: Option<SwitchAddress>) {
         let mut status = self.0.status.subscribe();
-        // Cannot fail, because `self` owns the sender.
+        // The wait cannot fail, because `self` owns the watch channel's sender.
         let _ =
             status.wait_for(|status| status.address().is_some() && status.address() != known).await;
     }
 
     /// Requests an address for this NIC from an external DHCP server. Returns `None` on timeout.
-    /// The VM must be plugged in.
+    /// The VM's NIC socket must have been added with [`Self::plug`].
     pub async fn lease(&self, socket_id: &str, slot: u8) -> Option<DhcpLease> {
         let (answer, leased) = oneshot::channel();
         let request = LeaseRequest { word: socket_id.to_owned(), slot, answer };
@@ -249,7 +255,8 @@ impl NetworksState {
         }
     }
 
-    /// Stops restoring this socket from the switch's state, because the node has newer information.
+    /// Excludes this NIC socket from those whose configuration is restored from the switch after a
+    /// node restart, because the node has newer information about it.
     fn forget(&mut self, socket_id: &str) {
         if let Some(inherited_sockets) = &mut self.inherited_sockets {
             inherited_sockets.remove(socket_id);

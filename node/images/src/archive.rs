@@ -21,26 +21,26 @@ use std::sync::Arc;
 
 /// Maximum size of a manifest, index or config, in bytes.
 const DOCUMENT_MAX: u64 = 4 << 20;
-/// Maximum total bytes of documents read from one archive. Manifests may reference the same
-/// document repeatedly.
+/// Maximum total bytes of manifests, indexes and configs read from one archive. Repeated reads
+/// count, because manifests may reference one document many times.
 const DOCUMENTS_MAX: u64 = 64 << 20;
-/// Maximum depth to which aliases and nested indexes are followed.
+/// Maximum depth to which an archive's hard links, symlinks and nested image indexes are followed.
 pub(super) const DEPTH_MAX: usize = 8;
 /// Tar block size, and so the minimum size of a tar file.
 const BLOCK: u64 = 512;
 
 pub(super) enum Member {
     Document(SpoolSection),
-    /// Index into [`Archive::layers`].
+    /// A layer, identified by its index in [`Archive::layers`].
     Layer(usize),
     Alias(String),
 }
 
 pub struct Archive {
     pub(super) members: BTreeMap<String, Member>,
-    /// The result of reading each member that looked like a layer.
+    /// The result of reading each archive member that was classified as a layer on arrival.
     layers: Vec<Result<Arc<ReadLayer>, LoadError>>,
-    /// Total bytes of documents read so far.
+    /// Total bytes of manifests, indexes and configs read so far. Limited by [`DOCUMENTS_MAX`].
     read: Cell<u64>,
 }
 
@@ -62,8 +62,8 @@ impl Archive {
         let mut bounded = Bounded { source, left: limit, limit_exceeded: false, read_error: None };
         let read = Archive::members(&mut bounded, limit, disk, observer);
         if is_compressed || read.is_ok() {
-            // Read to the end, so that the decompressor verifies its checksum. Errors are reported
-            // below.
+            // Read the archive to the end, so that the decompressor verifies its checksum.
+            // `bounded` records any error for the `match` below.
             let _ = io::copy(&mut bounded, &mut io::sink());
         }
         match bounded.read_error {
@@ -134,8 +134,8 @@ impl Archive {
         Ok(Archive { members, layers, read: Cell::new(0) })
     }
 
-    /// Returns the layer stored in the member `name`. A layer's read error is returned only once,
-    /// because it fails the whole load.
+    /// Returns the layer stored in the archive member `name`. If reading the layer failed, only the
+    /// first call returns that error, which suffices to fail the whole load.
     pub fn layer(
         &mut self,
         name: &str,
@@ -178,8 +178,8 @@ impl Archive {
         if section.len() > DOCUMENT_MAX {
             return Err(refuse(format!("is larger than {} MiB", DOCUMENT_MAX >> 20)));
         }
-        // Count at least one tar block against the total read limit, because reading an empty
-        // document takes time too.
+        // Count each document as at least one tar block against [`DOCUMENTS_MAX`], because reading
+        // an empty document takes time too.
         self.read.set(self.read.get() + section.len().max(BLOCK));
         if self.read.get() > DOCUMENTS_MAX {
             return Err(refuse("is referenced too many times".to_owned()));
@@ -192,7 +192,7 @@ impl Archive {
         Ok(document)
     }
 
-    /// Returns the member `name`, following aliases.
+    /// Returns the archive member `name`, following hard links and symlinks.
     pub(super) fn member(&self, name: &str) -> Result<&Member, LoadError> {
         let mut found = normalize_path("", name);
         for _ in 0..DEPTH_MAX {
@@ -206,15 +206,16 @@ impl Archive {
     }
 }
 
-/// Guesses from a member's first bytes and size whether it is a layer. Documents are JSON or short
-/// text. A member mistaken for a document can still be read as a layer, but not the reverse.
+/// Guesses from an archive member's first bytes and size whether it is a layer or a document (JSON
+/// or short text). A layer mistaken for a document can still be read later, but a document mistaken
+/// for a layer cannot.
 fn may_be_layer(start: &[u8], size: u64) -> bool {
     let is_compressed = CompressionFormat::of(start) != CompressionFormat::Plain;
     let json = start.trim_ascii_start().first().is_none_or(|first| b"{[".contains(first));
     is_compressed || (size >= BLOCK && !json)
 }
 
-/// A reader with a size limit that records why it stopped.
+/// A reader with a size limit. Records whether the limit or a read error stopped it.
 struct Bounded<R> {
     source: R,
     left: u64,

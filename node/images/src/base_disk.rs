@@ -59,14 +59,15 @@ pub fn document(datastore: &Datastore, image: ImageId) -> io::Result<Vec<u8>> {
     read_bounded(&datastore.image(image).join(CONFIG))
 }
 
-/// A base disk under construction. It belongs to no image until its layers are known.
+/// A base disk under construction. File data is written to it before the image that it will belong
+/// to is known.
 pub struct BaseDiskBuilder {
     pub datastore: Arc<Datastore>,
     pub host: HostId,
     draft: StagingDirectory,
     area: DataArea,
-    /// Number of entries in all layers. The next field counts the bytes of their paths, link
-    /// targets and extended attributes.
+    /// Number of tar entries in all layers read so far. `string_bytes` counts the bytes of their
+    /// paths, link targets and extended attributes.
     entries: AtomicUsize,
     string_bytes: AtomicUsize,
 }
@@ -94,7 +95,8 @@ impl BaseDiskBuilder {
         Ok(BaseDiskBuilder { area, ..BaseDiskBuilder::create(datastore, host)? })
     }
 
-    /// Counts a layer entry against the limits. All entries stay in memory until the disk is built.
+    /// Counts a layer's tar entry against the limits on the number of entries and on their metadata
+    /// bytes. The limits exist because all entries stay in memory until the disk is built.
     pub fn count_entry(&self, entry: &TarEntry) -> Result<(), TreeError> {
         let string_bytes = entry.metadata_size();
         let entries = self.entries.fetch_add(1, Ordering::Relaxed);
@@ -108,8 +110,8 @@ impl BaseDiskBuilder {
         if size == 0 { Ok(Extent::default()) } else { self.area.store(data, size) }
     }
 
-    /// Completes the disk as the base disk of this image. The data of all the image's layers must
-    /// already be stored in it.
+    /// Completes the disk as the base disk of the image that `image_config` describes. The file
+    /// data of all the image's layers must already be on the disk.
     pub fn finish(
         &self,
         image_config: &ParsedImageConfig,
@@ -126,7 +128,8 @@ impl BaseDiskBuilder {
             .map_err(|error| spool_error(&self.datastore, error))
     }
 
-    /// Moves the disk to its final location. The image's layers must be published first.
+    /// Moves the disk from staging to the image's directory on the datastore. The image's layers
+    /// must be published first.
     pub fn publish(&self, image: ImageId) -> io::Result<()> {
         let directory = self.datastore.image(image);
         let is_complete = || find(&self.datastore, image).is_some();

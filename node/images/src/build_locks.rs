@@ -16,7 +16,8 @@ pub type BuildKey = (DatastoreId, ImageId, Option<EndpointId>);
 pub struct BuildLocks {
     images: Mutex<BTreeSet<BuildKey>>,
     ended: Condvar,
-    /// Async counterpart of the `ended` condition variable.
+    /// Wakes async waiters when an image build ends, as the `ended` condition variable does for
+    /// blocked threads.
     ended_async: Notify,
 }
 
@@ -42,7 +43,8 @@ impl BuildLocks {
         loop {
             let ended = self.ended_async.notified();
             tokio::pin!(ended);
-            // Register before checking the set, so that no notification is missed.
+            // Register for the notification before trying to take the lock, so that a release in
+            // between is not missed.
             ended.as_mut().enable();
             if self.images.lock().unwrap_or_else(PoisonError::into_inner).insert(image) {
                 return BuildGuard { locks: self.clone(), image };

@@ -32,7 +32,7 @@ use std::time::{Duration, SystemTime};
 /// Marker file in the directory of an unused image or layer. Its mtime is when the entry was first
 /// found unused.
 const UNUSED_MARKER: &str = "unneeded";
-/// Lock file, held by the host that is collecting.
+/// Lock file, held by the host that is collecting garbage on the datastore.
 const LEASE: &str = "collection";
 /// Marker file in the `leases` directory. It records that an image did not fit on the datastore.
 const SPACE_REQUEST_MARKER: &str = "room-wanted";
@@ -40,14 +40,14 @@ const SPACE_REQUEST_MARKER: &str = "room-wanted";
 /// [`TARGET_FREE_PERCENT`] is free.
 const LOW_FREE_PERCENT: u64 = 10;
 const TARGET_FREE_PERCENT: u64 = 15;
-/// Grace period on a nearly full datastore. It is not zero, because a caller that has just received
-/// an image may still record it.
+/// Time for which an unused image is kept on a nearly full datastore. It is not zero, because an
+/// image that was just loaded or pulled may not be recorded as needed yet.
 const SHORT_GRACE: Duration = Duration::from_secs(120);
 /// Interval at which running work removes the unused marker from the images and layers that it
 /// uses. Shorter than any grace period.
 const KEEP_PERIOD: Duration = Duration::from_secs(30);
 
-/// Totals deleted by one collection.
+/// Numbers of images, layers and bytes that one garbage collection deleted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Collected {
     pub images: u64,
@@ -57,8 +57,8 @@ pub struct Collected {
 
 /// Removes the unused marker from the directory of an image or layer.
 pub fn keep(directory: &Path) {
-    // Ignore errors: most entries have no marker, and the collector checks again before it deletes
-    // an entry.
+    // Ignore errors: most images and layers have no unused marker, and the collector checks again
+    // that one is unused before deleting it.
     let _ = fs::remove_file(directory.join(UNUSED_MARKER));
 }
 
@@ -80,7 +80,8 @@ pub async fn keeping<T>(directories: Vec<PathBuf>, work: impl Future<Output = T>
     }
 }
 
-/// Requests that the next collection, on any host, frees as much space as possible.
+/// Requests that the datastore's next garbage collection, on any host, free as much space as
+/// possible.
 pub fn request_space(datastore: &Datastore) {
     // Ignore errors: if there is no space even for the marker file, the collector detects the full
     // datastore by itself.
@@ -185,7 +186,7 @@ fn survey(datastore: &Datastore, needed: &BTreeSet<ImageId>) -> Result<Unneeded,
             continue;
         }
         let since = mark(&datastore.image(id)).map_err(failed)?;
-        // An image with an unreadable config is unusable.
+        // An image with an unreadable config is unusable, so treat it as having no layers.
         let image_layers: BTreeSet<LayerId> =
             layers_of(datastore, id).unwrap_or_default().into_iter().collect();
         image_layers.iter().for_each(|layer| *reference_counts.entry(*layer).or_default() += 1);
@@ -203,7 +204,7 @@ fn survey(datastore: &Datastore, needed: &BTreeSet<ImageId>) -> Result<Unneeded,
     Ok(Unneeded { images, reference_counts, layers })
 }
 
-/// Lists the ids in one of the datastore's directories.
+/// Lists the image or layer ids that name the entries of `directory` on the datastore.
 fn list_ids<T: FromStr>(datastore: &Datastore, directory: &str) -> io::Result<Vec<T>> {
     let mut ids = Vec::new();
     for entry in fs::read_dir(datastore.path.join(directory))? {
@@ -229,7 +230,8 @@ fn mark(directory: &Path) -> io::Result<SystemTime> {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
             fs::metadata(&path)?.modified()
         }
-        // An image without this directory is incomplete. Treat it as infinitely old.
+        // The directory to mark does not exist, so the image is incomplete. Treat the image as
+        // infinitely old.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(SystemTime::UNIX_EPOCH),
         Err(error) => Err(error),
     }
@@ -250,8 +252,8 @@ fn discard(datastore: &Datastore, directory: &Path) -> io::Result<Option<u64>> {
         Err(error) => return Err(error),
     }
     if !trash_path.join(UNUSED_MARKER).exists() {
-        // The image or layer is in use again, so move it back. If it has been recreated meanwhile,
-        // the new copy has the same content.
+        // The image or layer is in use again, so move it back from the trash. If it has been
+        // recreated meanwhile, the rename fails harmlessly: the new copy has the same content.
         if fs::rename(&trash_path, directory).is_ok() {
             return Ok(None);
         }
@@ -262,11 +264,12 @@ fn discard(datastore: &Datastore, directory: &Path) -> io::Result<Option<u64>> {
     Ok(Some(bytes))
 }
 
-/// Removes an image's parent directory if no other format of the image remains.
+/// Removes `images/<id>`, the parent of `directory`, if it holds no base disk of another format
+/// version.
 fn remove_if_empty(directory: &Path) {
     let parent: Option<PathBuf> = directory.parent().map(Path::to_owned);
     if let Some(parent) = parent.filter(|parent| !parent.ends_with("layers")) {
-        // This fails, as intended, if the directory holds another format.
+        // This fails, as intended, if `parent` still holds the image in another base disk format.
         let _ = fs::remove_dir(parent);
     }
 }
@@ -280,7 +283,7 @@ fn bytes_in(directory: &Path) -> io::Result<u64> {
     Ok(bytes)
 }
 
-/// The exclusive right to collect on a datastore.
+/// The exclusive right to collect garbage on a datastore.
 struct CollectorLease<'a> {
     _file: File,
     /// Current time by the datastore's clock.
@@ -306,7 +309,8 @@ impl<'a> CollectorLease<'a> {
             Err(rustix::io::Errno::WOULDBLOCK) => return Ok(None),
             Err(error) => return Err(error.into()),
         }
-        // Write the file to get the datastore's current time from its mtime.
+        // Write to the lock file, so that its mtime gives the current time by the datastore's
+        // clock.
         file.write_all(b"held\n")?;
         file.sync_all()?;
         let now = file.metadata()?.modified()?;
@@ -337,8 +341,8 @@ impl<'a> CollectorLease<'a> {
     }
 }
 
-/// Whether the free space is below the threshold, which is higher while space is already being
-/// freed.
+/// Whether the free space is below [`LOW_FREE_PERCENT`], or below the higher
+/// [`TARGET_FREE_PERCENT`] if `under_pressure` is already set.
 fn is_short_of_space(free: u64, all: u64, under_pressure: bool) -> bool {
     let bound = if under_pressure { TARGET_FREE_PERCENT } else { LOW_FREE_PERCENT };
     free.saturating_mul(100) < all.saturating_mul(bound)
@@ -383,7 +387,7 @@ mod tests {
         let collected = collect_by(datastore, &needed, day, &full).unwrap();
         assert_eq!((collected.images, collected.layers), (1, 1));
         assert!(newest.exists() && images[1..].iter().all(|image| store.base(image.id).exists()));
-        // An image did not fit, although the datastore is not nearly full.
+        // Simulate an image that did not fit, although the datastore is not nearly full.
         request_space(datastore);
         let collected = collect_by(datastore, &needed, day, &roomy).unwrap();
         assert_eq!((collected.images, collected.layers), (1, 1));

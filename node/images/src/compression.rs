@@ -68,8 +68,8 @@ impl CompressionFormat {
             CompressionFormat::Zstd => Box::new(Zstd::Between(source)),
             CompressionFormat::Xz => {
                 let reader = XzReader::new_mem_limit(source, true, XZ_MEMORY_KIB);
-                // The xz reader treats a zero-length read as the end of a block. `BufReader` never
-                // passes such a read on.
+                // The xz reader treats a read into an empty buffer as the end of a block.
+                // `BufReader` shields it from such reads.
                 Box::new(BufReader::with_capacity(BUFFER, reader))
             }
             CompressionFormat::Bzip2 => {
@@ -81,7 +81,7 @@ impl CompressionFormat {
 
 /// Decompresses all concatenated gzip or bzip2 streams of a file.
 struct Streams<R, D> {
-    /// `None` after the last stream.
+    /// Decoder of the current compressed stream. `None` after the last stream.
     decoder: Option<D>,
     open: fn(R) -> D,
     close: fn(D) -> R,

@@ -61,8 +61,8 @@ pub fn describe(document: Vec<u8>) -> Result<ParsedImageConfig, LoadError> {
     let document = String::from_utf8(document).map_err(|_| refuse("is not valid UTF-8".into()))?;
     let parsed: ConfigDocument = serde_json::from_str(&document)
         .map_err(|error| refuse(format!("cannot be parsed: {error}")))?;
-    // Like Docker, treat an image without a platform as native. A document without `rootfs` is not
-    // an image.
+    // Like Docker, default a missing OS or architecture to the native value. A document without
+    // `rootfs` is not an image, so it gets no default.
     let stated = |field: Option<String>, native: &str| {
         let field = field.filter(|field| !field.is_empty());
         field.or_else(|| parsed.rootfs.as_ref().map(|_| native.to_owned())).unwrap_or_default()

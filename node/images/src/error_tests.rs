@@ -146,7 +146,7 @@ async fn client_disconnect_cancels_load() {
         futures_util::pin_mut!(started);
         futures_util::future::select(load, started).await;
     }
-    // The channel closes once the work has released all of its resources.
+    // The progress channel closes once the cancelled load has released all of its resources.
     while progress.recv().await.is_some() {}
     let spool = store.directory.path().join("spool");
     let finished = store.stored_entries().iter().all(|path| !path.starts_with(&spool));

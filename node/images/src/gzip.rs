@@ -10,7 +10,8 @@ use std::io::{self, Read, Write};
 const CHUNK_SIZE: usize = 1 << 20;
 /// Gzip header: deflate, no file name, no mtime, unknown operating system.
 const HEADER: [u8; 10] = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 0xff];
-/// An empty final deflate block, needed because no chunk ends with a final block.
+/// An empty deflate block with the BFINAL bit set. It ends the stream, because no compressed chunk
+/// sets that bit.
 const FINAL_BLOCK: [u8; 2] = [3, 0];
 
 /// Compresses `source` into `sink`, working on `threads` chunks at a time.

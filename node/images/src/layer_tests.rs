@@ -155,7 +155,7 @@ async fn zstd_layers_are_read() {
 async fn sparse_file_holes_are_read_as_zeros_in_all_formats() {
     let directory = tempfile::tempdir().unwrap();
     let mut holey = File::create(directory.path().join("holey")).unwrap();
-    // More segments than fit in an old GNU sparse header.
+    // Write more data segments than the sparse map in an old GNU tar header can list.
     for part in 1..40_u64 {
         holey.seek(SeekFrom::Start(part * (64 << 10))).unwrap();
         holey.write_all(&[part as u8; 4096]).unwrap();

@@ -38,7 +38,7 @@ const GZIP_DIGEST_CACHE: &str = "packed.json";
 /// Version of [`LayerRecord`].
 const FORMAT: u16 = 1;
 const BUFFER: usize = 256 << 10;
-/// Number of written bytes after which writeback to disk is started.
+/// Number of bytes written to a layer's blob file after which their writeback to disk is started.
 const WRITEBACK_BYTES: u64 = 4 << 20;
 
 /// Metadata stored beside the blob.
@@ -46,7 +46,7 @@ const WRITEBACK_BYTES: u64 = 4 << 20;
 pub struct LayerRecord {
     format: u16,
     pub id: LayerId,
-    /// Uncompressed size.
+    /// Uncompressed size of the layer.
     pub size: Bytes,
     /// Digest of the blob as stored.
     pub digest: BlobDigest,
@@ -97,8 +97,8 @@ impl StoredLayer {
         read.is_ok() && digest != self.record.digest
     }
 
-    /// Returns the digest and size of the result of [`Self::packed`], if they are known without
-    /// compressing the layer.
+    /// Returns the digest and size of the gzip-compressed layer (see [`Self::packed`]), if they are
+    /// known without compressing it.
     pub fn known_packed(&self) -> Option<(BlobDigest, u64)> {
         if self.record.packing == CompressionFormat::Gzip {
             return Some((self.record.digest, self.record.blob_size));
@@ -126,7 +126,8 @@ impl StoredLayer {
         let Digesting { sink, hash, count } = pack().map_err(datastore_error)?;
         let digest = BlobDigest::from_bytes(hash.finalize().into());
         let known = serde_json::to_vec(&(digest, count)).unwrap_or_default();
-        // This is only a cache, so a failure is not fatal.
+        // The file only caches the compressed layer's digest and size, so a failed write is not
+        // fatal.
         if let Err(error) = fs::write(self.path.with_file_name(GZIP_DIGEST_CACHE), known) {
             tracing::debug!(%error, "cannot cache the compressed digest of a layer");
         }
@@ -166,7 +167,7 @@ pub struct ReadLayer {
     pub label: LayerLabel,
     pub layer: StoredLayer,
     pub entries: Vec<TarEntry>,
-    /// Location of each entry's data. Empty for entries that are not files.
+    /// Location of each tar entry's data in the base disk. Empty for entries that are not files.
     pub extents: Vec<Extent>,
     /// The staging directory, if the layer has not been published yet.
     draft: Option<Arc<StagingDirectory>>,
@@ -191,11 +192,13 @@ pub fn take(
     prefix_read.map_err(|source| read_error(&label, source))?;
     let packing = CompressionFormat::of(&start);
     let source = io::Cursor::new(start).chain(from);
-    // An uncompressed blob has the same digest as its contents, which are hashed anyway.
+    // Hash the blob only if it is compressed or must be verified. An uncompressed blob's digest
+    // equals the layer id, which is computed anyway.
     let hash = (packing != CompressionFormat::Plain || expected.is_some()).then(Sha256::new);
     let mut tee = TeeReader { source, file, hash, written: 0, writeback_offset: 0, failure: None };
     let read = LayerContent::read(packing.unpack(&mut tee), &label, limit, disk, observer);
-    // Read the rest even after a parse error, because a digest mismatch is the more useful error.
+    // Read the rest of the blob even after a parse error, so that its digest can be checked: a
+    // mismatch is the more useful error.
     let rest = io::copy(&mut tee, &mut io::sink());
     if let Some(failure) = tee.failure {
         return Err(datastore_error(failure));
@@ -230,7 +233,8 @@ pub fn reread(
         Err(_) => false,
     };
     if damaged {
-        // A layer without its record counts as missing, and is replaced by the next load or pull.
+        // Delete the layer's record file. The layer then counts as missing, and the next load or
+        // pull replaces it.
         if let Err(error) = fs::remove_file(layer.path.with_file_name(RECORD)) {
             tracing::warn!(layer = label.name, %error, "cannot invalidate a damaged layer");
         }
@@ -329,8 +333,8 @@ impl LayerContent {
         while let Some(mut entry) = stream.next_entry().map_err(layer_error)? {
             observer.check_cancelled()?;
             observer.progress(&label.short, entry.offset, entry.offset + entry.size);
-            // Count file sizes separately, because the holes of a sparse file take no space in the
-            // archive.
+            // Also check the sum of the file sizes against `limit`. It can exceed the archive's
+            // size, because the holes of a sparse file take no space there.
             unpacked_files = unpacked_files.saturating_add(entry.size);
             if unpacked_files > limit {
                 return Err(LoadError::TooLarge { limit });
@@ -348,21 +352,21 @@ impl LayerContent {
             });
             entries.push(entry);
         }
-        // The digest covers the whole file, including the end-of-archive blocks and any data after
-        // them.
+        // The layer's digest covers the whole tar stream, including the end-of-archive blocks and
+        // any data after them.
         let hashing = stream.drain().map_err(layer_error)?.into_inner();
         let id = LayerId::from_bytes(hashing.hash.finalize().into());
         Ok(LayerContent { id, size: Bytes(hashing.count), entries, extents })
     }
 }
 
-/// A reader that copies its data to the layer's blob.
+/// A reader that also writes all data that it reads to the layer's blob file.
 struct TeeReader<R> {
     source: R,
     file: File,
     hash: Option<Sha256>,
     written: u64,
-    /// Offset up to which writeback has been started.
+    /// Offset in the blob file up to which writeback to disk has been started.
     writeback_offset: u64,
     failure: Option<io::Error>,
 }

@@ -43,15 +43,16 @@ impl Archive {
         };
         let (foreign, mut native): (Vec<_>, Vec<_>) =
             listed.into_iter().partition(ArchiveImage::is_foreign);
-        // `manifest.json` lists only the platform of the host that saved the archive.
+        // `manifest.json` lists only the platform of the host that saved the archive. If that is
+        // not the guests' platform, look for a matching image in `index.json`.
         if has_index && !foreign.is_empty() {
             match self.oci() {
                 Ok(indexed) => {
                     let indexed = indexed.into_iter().filter(|found| !found.is_foreign());
                     indexed.for_each(|found| merge(&mut native, found));
                 }
-                // The archive has no image for this platform. Rejecting the foreign image gives the
-                // clearest error.
+                // `index.json` has no image for the guests' platform either. Continue with the
+                // other platform's image, because rejecting it gives the clearest error.
                 Err(LoadError::NoImage | LoadError::Missing(_)) => {}
                 Err(error) => return Err(error),
             }
@@ -95,8 +96,8 @@ impl Archive {
         let mut named: BTreeSet<String> = BTreeSet::new();
         for descriptor in best_first(index.manifests) {
             let name = descriptor.reference();
-            // Skip other platform variants of an image that was already selected: none is a better
-            // match.
+            // Skip this platform variant if an image of the same name was already selected. The
+            // descriptors are sorted best match first.
             if name.as_ref().is_some_and(|name| named.contains(name)) {
                 continue;
             }
@@ -137,7 +138,8 @@ impl Archive {
         let document = self.blob(descriptor)?;
         let manifest: Manifest = parse(&descriptor.digest, &document)?;
         for nested in best_first(manifest.manifests.unwrap_or_default()) {
-            // An index lists all platforms, including platforms that were not saved.
+            // Skip manifests that are missing from the archive: an index also lists platforms that
+            // were not saved.
             if self.member(&blob_name(&nested.digest)?).is_err() {
                 continue;
             }
@@ -215,8 +217,9 @@ fn merge(candidates: &mut Vec<ArchiveImage>, mut found: ArchiveImage) {
     }
 }
 
-/// Appends each foreign image that has a name which no native image has. An unnamed foreign image,
-/// such as an attestation, is included only if there are no native images.
+/// Returns the `native` images, followed by each `foreign` (other-platform) image with a name that
+/// no native image has. An unnamed foreign image, such as an attestation, is included only if
+/// `native` is empty.
 fn with_unmatched_foreign(
     mut native: Vec<ArchiveImage>,
     mut foreign: Vec<ArchiveImage>,

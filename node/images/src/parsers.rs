@@ -32,8 +32,8 @@ fn arbitrary_image_archives_do_not_panic() {
     let lower = tar_of(&[file("bin/sh", b"shell"), symlink("sh", "bin/sh"), link("ash", "bin/sh")]);
     let upper = tar_of(&[file("bin/.wh.sh", b""), file("etc/passwd", b"root:x:0:0")]);
     let plain = docker(&[lower.clone(), upper.clone()]);
-    // Decompressed gzip data is streamed to disk through a buffer, and never held in memory as a
-    // whole.
+    // The memory limit below also holds for the gzip seed, because decompressed data is streamed to
+    // disk through a buffer.
     let fuzz = Fuzz::new([gzip(&plain), plain, oci(&[lower, upper], true)]);
     let fuzz =
         fuzz.with_memory(4 << 20, 64).with_words(&["../", "/", "manifest.json", ".wh..wh..opq"]);
@@ -66,7 +66,8 @@ fn arbitrary_layer_metadata_files_do_not_panic() {
     });
 }
 
-/// Performs all steps of a load except publishing.
+/// Performs all steps of loading the image archive `input`, except publishing the images on the
+/// datastore.
 fn read(datastore: &Arc<Datastore>, input: &[u8]) -> Result<(), LoadError> {
     let observer = LoadObserver::without_progress(Arc::default());
     let disk = BaseDiskBuilder::create(datastore.clone(), HOST)?;

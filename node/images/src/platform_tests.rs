@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 #[derive(Default)]
 struct Layout {
     members: Members,
-    /// The entries of `manifest.json` and of `index.json`.
+    /// The entries of `manifest.json`. The field `index` holds the entries of `index.json`.
     docker: Vec<Value>,
     index: Vec<Value>,
 }

@@ -31,7 +31,7 @@ use tokio::sync::mpsc;
 
 /// Maximum concurrent layer downloads per image, as in Docker Engine.
 const CONCURRENT_DOWNLOADS: usize = 3;
-/// Maximum consecutive download failures without progress.
+/// Maximum number of consecutive failed attempts to download a layer without receiving new data.
 const FAILURES_MAX: u32 = 5;
 /// Size of the chunks in which downloaded data is written.
 const CHUNK_SIZE: usize = 1 << 20;
@@ -39,13 +39,13 @@ const CHUNK_SIZE: usize = 1 << 20;
 /// Layers, keyed by their blob digest in the manifest.
 type ByBlob = BTreeMap<BlobDigest, Arc<ReadLayer>>;
 
-/// An image that exists on the datastore.
+/// The config and layers of an image that exists on the datastore.
 type StoredImage = (config::ParsedImageConfig, Vec<ImageLayer>);
 
 /// A progress event of a pull or push.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TransferEvent {
-    /// The registry has the image for this tag or digest.
+    /// The tag or digest was found on the registry, and the pull of its image starts.
     Pulling {
         tag: String,
     },
@@ -130,8 +130,8 @@ impl Loader {
     }
 }
 
-/// Returns the result of the last pull, if the endpoint still has the image and the registry has
-/// nothing newer.
+/// Returns the digest and image from the previous pull of `wanted`, if the endpoint still has that
+/// image and the registry's digest is unchanged.
 async fn up_to_date(
     session: &RegistrySession,
     view: &TenantImageView,
@@ -167,7 +167,8 @@ impl Inner {
             None => {
                 let lock = (view.datastore.id, image_config.id, Some(view.endpoint));
                 let lock = self.build_locks.lock_async(lock).await;
-                // The previous owner of the lock may have built the image.
+                // Look for the image again, because the previous holder of the build lock may have
+                // built it.
                 (find(view, &image_config).await?, Some(lock))
             }
         };
@@ -346,7 +347,8 @@ struct FetchedLayers {
     new: Vec<String>,
 }
 
-/// A layer download in progress. `intake` is `None` after its worker has failed.
+/// A layer download in progress. `intake` feeds the worker that stores the layer, and is `None`
+/// after that worker has failed.
 struct Download {
     intake: Option<Intake<ReadLayer>>,
     received: u64,

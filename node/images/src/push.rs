@@ -96,7 +96,8 @@ impl Inner {
     ) -> Result<Descriptor, TransferError> {
         let short = layer.record.id.short();
         let mounted = || LayerStep::Mounted(related.unwrap_or_default().to_owned());
-        // An upload session opened by a failed mount attempt, which is reused below.
+        // The upload URL that the registry returns if it does not mount the blob from another
+        // repository. The upload below reuses it.
         let mut upload = None;
         if let Some((digest, size)) = layer.known_packed() {
             let descriptor = Descriptor::new(LAYER, digest, size);

@@ -27,7 +27,8 @@ const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 pub enum LayerEncoding {
     /// Uncompressed, as `docker save` writes them.
     Unpacked,
-    /// The blobs as received, so that another host can push identical bytes.
+    /// Each layer's blob exactly as it was loaded or pulled, so that another host can push
+    /// identical bytes.
     Stored,
 }
 
@@ -126,7 +127,7 @@ impl SavePlan {
         Ok(SavePlan { blobs, files })
     }
 
-    /// Writes the archive. Blocks while the receiver is not reading.
+    /// Writes the archive to `sink`. Blocks while that channel is full.
     pub fn write(self, sink: mpsc::Sender<Vec<u8>>) -> Result<(), LoadError> {
         let sink = ChunkWriter { sink, buffer: Vec::with_capacity(CHUNK_SIZE) };
         self.write_tar(sink)
@@ -169,7 +170,8 @@ fn tagged(id: &LayerId) -> String {
     format!("sha256:{id}")
 }
 
-/// Returns one index entry for each name of the image.
+/// Returns a copy of the image's `index.json` entry for each of its `tags`, or only the entry if it
+/// has none.
 fn index_entries(entry: Value, tags: &[String]) -> Vec<Value> {
     if tags.is_empty() {
         return vec![entry];
@@ -202,7 +204,7 @@ fn member(path: &str, kind: TarKind) -> TarEntry {
     TarEntry { mtime: 0, ..berth_tar::entry(path, kind) }
 }
 
-/// A writer that forwards its data in chunks.
+/// A writer that sends its data to a channel in chunks of [`CHUNK_SIZE`] bytes.
 struct ChunkWriter {
     sink: mpsc::Sender<Vec<u8>>,
     buffer: Vec<u8>,

@@ -48,8 +48,8 @@ impl Spool {
 pub(super) fn spool_error(datastore: &Datastore, error: io::Error) -> LoadError {
     let name = &datastore.name;
     if is_full(&error) {
-        // Ask the next collection to free space, even if the datastore is above its free-space
-        // threshold.
+        // Ask the next image garbage collection to free space, even if the datastore is above its
+        // free-space threshold.
         super::collect::request_space(datastore);
         LoadError::DatastoreFull { datastore: name.clone() }
     } else {

@@ -14,7 +14,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-/// A host counts as lost once its lease has not been renewed for this long.
+/// A host counts as lost once its lease on the datastore has not been renewed for this long. Its
+/// staging directories are then deleted.
 const LOST_HOST_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// A staging directory that is removed on drop.
@@ -30,8 +31,8 @@ impl StagingDirectory {
         Ok(StagingDirectory { path })
     }
 
-    /// Moves the directory to `destination`, unless `is_complete` finds a complete copy there. The
-    /// move is durable after [`settle`].
+    /// Moves the staging directory to `destination`, unless `is_complete` finds a complete copy
+    /// there. The move is durable only after a call to [`settle`].
     pub fn publish(
         &self,
         datastore: &Datastore,
@@ -43,8 +44,8 @@ impl StagingDirectory {
         fs::create_dir_all(parent)?;
         let renamed = match fs::rename(&self.path, destination) {
             Err(error) if !is_complete() && is_occupied(&error) => {
-                // The destination holds an incomplete copy, left by a release or tool that did not
-                // move directories atomically.
+                // The destination holds an incomplete copy, left by a berth release or another tool
+                // that did not move directories atomically. Replace that copy.
                 let aside = datastore.trash().join(berth_node_base::randomness::word());
                 fs::rename(destination, &aside)?;
                 let renamed = fs::rename(&self.path, destination);
@@ -102,8 +103,8 @@ pub fn sweep_lost(datastore: &Datastore, now: SystemTime) -> io::Result<usize> {
     for entry in fs::read_dir(datastore.spool())? {
         let entry = entry?;
         let Some(host) = entry.file_name().to_str().and_then(owner) else { continue };
-        // A host without a keeper has no lease, so also check the directory's age: a recent
-        // directory may still be in use.
+        // A host that runs no keeper has no lease file even while it is alive, so also require that
+        // the staging directory itself is old.
         if modified_at(&datastore.lease(host))?.is_none_or(is_old)
             && modified_at(&entry.path())?.is_some_and(is_old)
         {

@@ -22,8 +22,8 @@ pub struct BlockingTask<T> {
 }
 
 impl<T: Send + 'static> BlockingTask<T> {
-    /// Runs `work` on a dedicated thread. The work may wait a long time for input, and must not
-    /// occupy a thread of the runtime's blocking pool.
+    /// Runs `work` on a dedicated thread, because it may wait a long time for input and so must not
+    /// occupy a thread of tokio's blocking pool.
     pub fn begin(
         work: impl FnOnce(&LoadObserver) -> Result<T, LoadError> + Send + 'static,
     ) -> Result<BlockingTask<T>, LoadError> {
@@ -31,7 +31,8 @@ impl<T: Send + 'static> BlockingTask<T> {
         let flag: Arc<AtomicBool> = cancelled.flag.clone();
         let (sender, outcome) = oneshot::channel();
         let run = move || {
-            // The receiver is gone if the task was cancelled.
+            // Ignore a failed send: the result's receiver has been dropped if the task was
+            // cancelled.
             let _ = sender.send(work(&LoadObserver::without_progress(flag)));
         };
         let spawned = std::thread::Builder::new().name("image-layer".into()).spawn(run);
@@ -53,7 +54,7 @@ pub struct Intake<T> {
     work: BlockingTask<T>,
 }
 
-/// A chunk of input, or the end of the input.
+/// A message to the worker thread: a chunk of input, or the end of the input.
 enum IntakeChunk {
     Bytes(Vec<u8>),
     End,

@@ -57,8 +57,8 @@ impl TenantImageView {
         self.admit(&layers).map(|()| true)
     }
 
-    /// Grants the endpoint access to `layers`, which it has supplied and which are already
-    /// published.
+    /// Grants the endpoint access to `layers`. The endpoint must have supplied their contents, and
+    /// they must already be in their final location on the datastore.
     pub fn admit(&self, layers: &[ImageLayer]) -> Result<(), LoadError> {
         for layer in layers {
             File::create(self.access_marker(layer.id))

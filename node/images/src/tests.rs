@@ -152,7 +152,7 @@ impl Store {
         stored_entries
     }
 
-    /// Waits until cancelled work has removed all of its files.
+    /// Waits until a cancelled load has removed all of its files from the datastore.
     pub async fn wait_until_empty(&self) {
         let empty = async {
             while !self.stored_entries().is_empty() {
@@ -217,7 +217,8 @@ async fn flattening_handles_whiteouts_links_devices_and_xattrs() {
     assert!(!names.iter().any(|name| name.contains("gone") || name.contains("etc/old")));
     assert!(names.contains(&format!("/{long}")));
     assert_eq!(store.cat(image.id, "bin/one"), b"second");
-    // Both hard links still refer to the lower layer's `bin/one`.
+    // The upper layer replaced `bin/one`, but its hard links `bin/two` and `etc/alias` keep the
+    // lower layer's content.
     assert_eq!(store.cat(image.id, "bin/two"), b"first");
     assert_eq!(store.cat(image.id, "etc/alias"), b"first");
     assert_eq!(store.cat(image.id, &long), b"deep");

@@ -117,12 +117,14 @@ async fn image_round_trips_through_registry() {
     assert_eq!(pulled.references, [format!("{name}:1"), format!("{name}@{digest}")]);
     assert_eq!(count_steps(&events, &LayerStep::Pulled), 2);
     assert_eq!(there.cat(pulled.id, "a"), [7; 300_000]);
-    // Pulled layers are pushed as the same compressed bytes.
+    // Pushing the pulled image sends the same compressed layer bytes, so the manifest digest is
+    // unchanged.
     assert_eq!(there.push(&registry, image.id, "3").await.0, digest);
     let blobs = registry.count("GET /v2/app/blobs/");
     let (_, events) = there.pull(&registry, "2").await.unwrap();
     assert_eq!(count_steps(&events, &LayerStep::Present), 2);
-    // Only the config is downloaded again.
+    // The second pull downloads only the config blob, because both layers are already on the
+    // datastore.
     assert_eq!(registry.count("GET /v2/app/blobs/"), blobs + 1);
     assert!(there.pull(&registry, "4").await.unwrap_err().contains("manifest unknown"));
     registry.stop().await;
@@ -180,7 +182,8 @@ async fn rate_limited_layer_download_is_retried_with_requested_delay() {
 #[actix_rt::test]
 async fn interrupted_download_resumes() {
     let (registry, here, there) = (Played::start(), store(), store());
-    // Incompressible data, so that half of the blob is a substantial amount.
+    // Use incompressible data, so that the compressed blob is still large when the registry cuts
+    // its download off halfway.
     let noise: Vec<u8> =
         (0..2_000_000_u64).map(|n| (n.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 53) as u8).collect();
     let image = here.load(&docker(&[tar_of(&[file("a", &noise)])])).await.unwrap();
@@ -189,8 +192,8 @@ async fn interrupted_download_resumes() {
         let content = registry.content.lock().unwrap();
         content.objects.iter().max_by_key(|(_, bytes)| bytes.len()).unwrap().0.clone()
     };
-    // The fake registry also stores the blob under its upload name, which may lack the `sha256:`
-    // prefix.
+    // The fake registry stores the blob under two keys, and `largest` may be the upload's key,
+    // which lacks the `sha256:` prefix.
     let layer = format!("sha256:{}", largest.trim_start_matches("sha256:"));
     registry.content.lock().unwrap().fragile = Some(layer.clone());
     let (pulled, events) = there.pull(&registry, "1").await.unwrap();
@@ -245,13 +248,14 @@ async fn stalled_registry_does_not_block_other_endpoints() {
     quick.stop().await;
 }
 
-/// Pulls to a datastore that blocks, and returns once another task on the same thread observes the
-/// blocked read.
+/// Pulls an image to a datastore on which a read hangs. Returns once another task on the same
+/// thread has run during that read.
 async fn pull_to_hung_datastore() {
     let (registry, here, there) = (Played::start(), store(), store());
     let image = here.load(&docker(&layers())).await.unwrap();
     here.push(&registry, image.id, "1").await;
-    // Opening a FIFO blocks until it has a writer.
+    // Simulate a hung datastore by making the image's record a FIFO: opening it for reading blocks
+    // until it has a writer.
     let record = there.datastore.image(image.id).join("image.json");
     std::fs::create_dir_all(record.parent().unwrap()).unwrap();
     assert!(Command::new("mkfifo").arg(&record).status().unwrap().success());
@@ -260,7 +264,7 @@ async fn pull_to_hung_datastore() {
         let others = async {
             let mut to_write = File::options();
             to_write.write(true).custom_flags(libc::O_NONBLOCK);
-            // The open fails until a reader is blocked on the FIFO.
+            // A non-blocking open for writing fails until the pull has opened the FIFO for reading.
             while to_write.open(&record).is_err() {
                 tokio::task::yield_now().await;
             }
@@ -274,7 +278,8 @@ async fn pull_to_hung_datastore() {
 #[test]
 fn hung_datastore_does_not_block_other_tasks() {
     let (done, finished) = std::sync::mpsc::channel();
-    // Use a separate thread, because a blocked thread cannot report its own timeout.
+    // Run the pull on another thread, so that this thread can still time out if the pull blocks the
+    // runtime.
     std::thread::spawn(move || {
         actix_rt::System::new().block_on(pull_to_hung_datastore());
         done.send(())
@@ -391,7 +396,8 @@ async fn digest_alone_gives_no_access_to_another_endpoints_layer() {
     let archive = docker_with(config_of(&layers()), &hollow);
     let refused = store.load_to(thief.clone(), &archive).await.unwrap_err();
     assert!(refused.contains("does not have the digest"), "{refused}");
-    // Once the endpoint has supplied the real layers, it need not supply them again.
+    // Once the endpoint has loaded the real layers, the archive with empty layers is accepted too,
+    // because the stored layers are reused.
     assert_eq!(store.load_to(thief.clone(), &docker(&layers())).await.unwrap().id, image.id);
     assert_eq!(store.load_to(thief, &archive).await.unwrap().id, image.id);
 }
@@ -409,7 +415,8 @@ async fn unused_images_are_collected_after_grace_but_shared_layers_stay() {
     assert_eq!((done.images, done.layers), (1, 1));
     assert!(done.bytes > 0);
     assert!(!store.base(first.id).exists() && store.base(second.id).exists());
-    // Loading an image again marks it as in use, even before the fleet records it.
+    // Loading the collected image again restores it, and a collection keeps it once it is listed as
+    // needed.
     let both = BTreeSet::from([first.id, second.id]);
     store.load(&docker(&layers())).await.unwrap();
     assert_eq!(collect(&store.datastore, &both, Duration::ZERO).unwrap(), Collected::default());

@@ -1,4 +1,4 @@
-//! Progress reporting and cancellation for image work.
+//! Progress reporting and cancellation for loading and building images.
 
 use super::{LoadError, Progress};
 use berth_model::Bytes;
@@ -23,7 +23,8 @@ impl Drop for CancelOnDrop {
 pub struct LoadObserver {
     sender: mpsc::Sender<Progress>,
     cancelled: Arc<AtomicBool>,
-    /// The layer and the position, in units of 4 MiB, of the last progress report.
+    /// The layer name and the byte position, in units of 4 MiB, that the last progress report
+    /// contained.
     last_report: RefCell<(String, u64)>,
 }
 

@@ -10,11 +10,12 @@ use crate::tree::{Inode, InodeSource, Tree};
 use berth_tar::{TarEntry, TarKind};
 use std::collections::BTreeMap;
 
-/// Maximum entries per directory header. The kernel skips whole headers during a lookup.
+/// Maximum number of directory entries grouped under one squashfs directory header. During a
+/// lookup, the kernel skips whole groups.
 const ENTRIES_PER_HEADER: usize = 64;
 /// Bytes that the kernel counts for `.` and `..` in a directory's size.
 const DOT_ENTRIES_SIZE: u32 = 3;
-/// Difference between an inode's basic type and its extended type.
+/// Number added to a basic squashfs inode type to get the corresponding extended inode type.
 const EXTENDED_TYPE_OFFSET: u16 = 7;
 /// The extended attribute namespaces that squashfs supports, with their ids.
 const XATTR_NAMESPACES: [(&[u8], u16); 3] = [(b"user.", 0), (b"trusted.", 1), (b"security.", 2)];
@@ -33,7 +34,8 @@ pub enum CatalogError {
 pub struct Catalog {
     pub inodes: Table,
     pub directories: Table,
-    /// Reference to each inode, indexed by inode number minus one.
+    /// Position of each inode in the inode table, as a squashfs inode reference. Indexed by inode
+    /// number minus one.
     pub places: Vec<u64>,
     pub owners: Vec<u32>,
     pub attributes: Attributes,
@@ -145,8 +147,8 @@ impl Catalog {
             TarKind::Character { major, minor } | TarKind::Block { major, minor } => {
                 push_u32s(&mut inode, &[names, device(*major, *minor), attributes]);
             }
-            // `Link` and `Directory` cannot occur here: hard links are only names, and directories
-            // are encoded separately.
+            // Only `Fifo` occurs here: a hard link has no inode of its own, and directories are
+            // encoded separately.
             TarKind::Fifo | TarKind::Link(_) | TarKind::Directory => {
                 push_u32s(&mut inode, &[names, attributes]);
             }
@@ -174,8 +176,8 @@ impl Catalog {
             let base = lookup(first.inode).0;
             let block = base.place.unwrap_or_default().block;
             let delta = |inode: u32| i16::try_from(i64::from(inode) - i64::from(base.number)).ok();
-            // All entries under one header must have their inodes in the same block, with numbers
-            // within an `i16` of the first.
+            // All directory entries under one header must have their inodes in the same metadata
+            // block, and inode numbers whose difference from the first entry's fits in an `i16`.
             let fits = |child: &&Child| {
                 let (other, _) = lookup(child.inode);
                 other.place.unwrap_or_default().block == block && delta(other.number).is_some()
@@ -253,8 +255,8 @@ impl Catalog {
 }
 
 impl Attributes {
-    /// Returns the index of an attribute set, adding the set if it is new. Attributes in
-    /// unsupported namespaces are dropped.
+    /// Returns the index in `sets` of this set of extended attributes, adding the set if it is new.
+    /// Attributes in namespaces that squashfs does not support are dropped.
     fn index(&mut self, attributes: &[(Vec<u8>, Vec<u8>)]) -> u32 {
         let (mut set, mut count, mut listed) = (Vec::new(), 0_u32, 0);
         for (name, value) in attributes {

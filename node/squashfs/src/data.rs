@@ -57,7 +57,8 @@ impl DataArea {
         let mut block = vec![0; block_size];
         let bound = berth_lz4::get_maximum_output_size(block_size);
         let mut compressed: Vec<u8> = Vec::new();
-        // Write position and end of the range reserved for a file that needs more than one write.
+        // A file that needs more than one write reserves a contiguous range of the disk. This holds
+        // the next write offset and the end of that range.
         let mut reserved: Option<(u64, u64)> = None;
         while left > 0 {
             let block = &mut block[..block_size.min(usize::try_from(left).unwrap_or(BLOCK))];
@@ -83,7 +84,8 @@ impl DataArea {
             }
             if compressed.len() >= WRITE_SIZE && left > 0 {
                 let (start, end) = reserved.unwrap_or_else(|| {
-                    // Reserve for the worst case, in which the rest is incompressible.
+                    // Reserve disk space for the worst case, in which the rest of the file is
+                    // incompressible.
                     let length = compressed.len() as u64 + left;
                     let start = self.end.fetch_add(length, Ordering::Relaxed);
                     extent.start = start;
@@ -101,8 +103,8 @@ impl DataArea {
                 extent.start
             }
             Some((start, end)) => {
-                // Give back the unused part of the reserved range. If another file was allocated
-                // after the range, the unused part stays a hole.
+                // Release the unused tail of this file's reserved disk range. If another file was
+                // allocated after the range, the tail stays a hole in the disk file.
                 let (from, to) = (end, start + length);
                 let _ = self.end.compare_exchange(from, to, Ordering::Relaxed, Ordering::Relaxed);
                 start
@@ -125,7 +127,7 @@ impl DataArea {
         Ok(())
     }
 
-    /// Erases the data between the `live` extents, which are given as start and length in any
+    /// Erases all stored data outside the `live` extents, which are `(start, length)` pairs in any
     /// order.
     pub fn erase_gaps(&self, live: &[(u64, u64)]) -> io::Result<()> {
         let mut live = live.to_vec();

@@ -31,13 +31,15 @@ const MAGIC: u32 = 0x7371_7368;
 const LZ4: u16 = 5;
 /// Superblock flags: no fragments, exportable over NFS, compressor options present.
 const FLAGS: u16 = 0x10 | 0x80 | 0x400;
-/// Offset of an absent table. `NO_INDEX` likewise marks an absent fragment or attribute set.
+/// Superblock value for the offset of a table that is absent. `NO_INDEX` likewise marks an absent
+/// fragment or set of extended attributes.
 const NONE: u64 = u64::MAX;
 const NO_INDEX: u32 = u32::MAX;
 /// Compressor options: version 1 of the LZ4 stream format, no flags.
 const LZ4_OPTIONS: [u8; 10] = [8, 0x80, 1, 0, 0, 0, 0, 0, 0, 0];
 const SUPERBLOCK: usize = 96;
-/// Offset of the data area.
+/// Offset in the squashfs file at which file data starts, after the superblock and the compressor
+/// options.
 const DATA_START: u64 = (SUPERBLOCK + LZ4_OPTIONS.len()) as u64;
 /// The disk's length is padded to a multiple of this.
 const ALIGNMENT: u64 = 4096;

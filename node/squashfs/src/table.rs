@@ -27,8 +27,8 @@ impl TablePosition {
 }
 
 impl Table {
-    /// Returns the position of the next write. The casts are lossless, because the limit on an
-    /// image's names keeps a table far below 4 GiB.
+    /// Returns the position in the table at which the next write starts. The casts are lossless,
+    /// because the limit on the number of paths in an image keeps a table far below 4 GiB.
     pub fn place(&self) -> TablePosition {
         TablePosition {
             block: self.compressed.len() as u32,

@@ -90,7 +90,8 @@ fn concurrent_stores_do_not_overlap() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("disk");
     let area = DataArea::new(File::create(&path).unwrap());
-    // Small files land between the chunks of large files.
+    // Alternate large and small files, so that small files are stored while a large file is between
+    // two of its writes.
     let data: Vec<Vec<u8>> =
         (0..12).map(|n| noise(if n % 2 == 0 { 2_500_000 } else { n })).collect();
     let extents: Vec<Extent> = std::thread::scope(|scope| {

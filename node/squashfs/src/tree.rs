@@ -17,7 +17,8 @@ pub const NAMES_MAX: usize = 4 << 20;
 /// Maximum total bytes of all paths. Paths are stored in full, so one deep directory can produce
 /// many long paths.
 pub const BYTES_MAX: usize = 256 << 20;
-/// Maximum number of directories remembered as already hidden by the current layer.
+/// Maximum size of the cache of directories whose lower-layer contents the current layer's
+/// whiteouts have already removed.
 const HIDDEN_MAX: usize = 64 << 10;
 /// Maximum number of symbolic links followed while resolving one path.
 const HOPS_MAX: usize = 40;
@@ -63,7 +64,7 @@ pub struct Inode {
 
 #[derive(Clone, Copy, Debug)]
 struct Name {
-    /// The last layer that listed this path.
+    /// Index of the topmost layer that has an entry for this path.
     layer: usize,
     inode: usize,
 }
@@ -75,11 +76,11 @@ pub struct Tree {
     /// Total length of all paths.
     bytes: usize,
     inodes: Vec<Inode>,
-    /// The current layer, and the directories whose lower-layer contents that layer has already
-    /// hidden. Avoids hiding them again.
+    /// The current layer's index, and the directories whose lower-layer contents its whiteouts have
+    /// already removed. This cache avoids scanning those directories again.
     hidden: (usize, BTreeSet<Vec<u8>>),
-    /// Number of entries applied so far, and total bytes of their strings. Bounded because an image
-    /// may list one layer many times.
+    /// Number of tar entries applied so far, and total bytes of their paths, link targets and
+    /// extended attributes. Both are limited, because an image may list one layer many times.
     applied: (usize, usize),
     /// Inodes of the files in [`AUFS_LINKS`]. They have no path until a hard link refers to them.
     aufs_links: BTreeMap<Vec<u8>, usize>,
@@ -307,7 +308,7 @@ impl Tree {
         if self.hidden.0 != layer || self.hidden.1.len() >= HIDDEN_MAX {
             self.hidden = (layer, BTreeSet::new());
         }
-        // Do not add an empty directory to the `hidden` cache.
+        // An empty directory has no contents to remove, so keep it out of the `hidden` cache.
         let empty = self.below(path).next().is_none();
         if empty || !self.hidden.1.insert(path.to_vec()) {
             return;
@@ -317,7 +318,8 @@ impl Tree {
             .filter(|(_, name)| name.layer < layer)
             .map(|(path, _)| path.clone())
             .collect();
-        // Deepest first, so that a directory is removed only if it contains no entry of this layer.
+        // Remove lower-layer paths deepest first, and only if they have no children left. A
+        // directory that contains an entry of the current layer is thus kept.
         for path in lower.into_iter().rev() {
             if self.below(&path).next().is_none() {
                 self.take(&path);

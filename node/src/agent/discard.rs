@@ -117,7 +117,7 @@ impl Agent {
         self.settle(context);
     }
 
-    /// Deletes the output that was kept for late clients.
+    /// Deletes a removed container's output, which was kept briefly for clients that attach late.
     fn delete_retained_output(
         &mut self,
         container: ContainerId,
@@ -131,7 +131,8 @@ impl Agent {
         }
         let removal = tokio::task::spawn_blocking(move || fs::remove_dir_all(trash_path));
         context.spawn(removal.into_actor(self).map(move |result, _, _| match result {
-            // Another node may have swept the directory already.
+            // `NotFound` is harmless: another node's cleanup of the trash may have deleted the
+            // directory already.
             Ok(Err(error)) if error.kind() != io::ErrorKind::NotFound => {
                 let container = container.short();
                 tracing::warn!(container, %error,

@@ -47,7 +47,8 @@ pub struct InspectVm {
     pub order: RunOrder,
 }
 
-/// One user of an inspection. The VM keeps running while any guard exists.
+/// Registers one user of an inspection VM, which is booted to access a stopped container's files.
+/// The VM keeps running while any guard exists.
 #[derive(Clone)]
 pub struct InspectionGuard {
     pub machine: VmHandle,
@@ -56,7 +57,7 @@ pub struct InspectionGuard {
 
 /// The reason an inspection was refused.
 pub enum InspectionError {
-    /// A new inspection can start once this VM has powered off.
+    /// This inspection VM must power off before the requested inspection can start.
     Closing(Box<VmHandle>),
     Refused(String),
 }
@@ -111,7 +112,8 @@ impl InspectionVm {
         InspectionError::Closing(Box::new(self.machine.clone()))
     }
 
-    /// Stops accepting users if there are none. Returns whether the inspection is closed.
+    /// Closes the inspection VM to new users if it has no current users. Returns whether it is
+    /// closed.
     fn close_if_unused(&self) -> bool {
         self.users.send_if_modified(|users| {
             let empty = *users == Some(0);
@@ -131,7 +133,7 @@ impl InspectionVm {
     pub async fn close(self) {
         let mut users = self.users.subscribe();
         while !self.close_if_unused() {
-            // Cannot fail, because `self` owns the sender.
+            // The wait cannot fail, because `self` owns the watch channel's sender.
             let _ = users.wait_for(|users| !matches!(users, Some(1..))).await;
         }
         self.end().await;
@@ -158,7 +160,8 @@ impl InspectionVm {
 }
 
 impl Agent {
-    /// Stops an inspection VM of a previous node process. The VM's users ended with that process.
+    /// Stops an inspection VM left by a previous node process. The requests that used the VM ended
+    /// with that process.
     pub(super) fn end_orphaned_inspection(&self, settings: VmSettings) {
         let (facts, mut ignored_facts) = tokio::sync::mpsc::channel(16);
         let (hypervisor, networks) =
@@ -183,13 +186,14 @@ impl Agent {
         if let Some(open) = self.inspections.get(&container).filter(|open| !open.has_ended()) {
             return open.enter().ok_or_else(|| open.closing());
         }
-        // Also refuse if the run has not started yet because it is waiting for the previous
-        // inspection to end.
+        // Refuse to inspect a container that is running or being removed. That includes a run that
+        // is still waiting for the previous inspection to end before it starts.
         if matches!(self.local.get(&container), Some(LocalVm::Run { .. } | LocalVm::Discarding)) {
             return Err("the container is running or being removed; try again".to_owned().into());
         }
         let open = || self.inspections.values().filter(|open| !open.has_ended());
-        // The inspection with the fewest users is expected to end first.
+        // If the limit on inspection VMs is reached, have the caller wait for the VM with the
+        // fewest users, which is expected to end first.
         let next = open().min_by_key(|open| *open.users.borrow());
         if let Some(next) = next.filter(|_| open().count() >= INSPECTIONS_MAX) {
             return Err(next.closing());
@@ -244,7 +248,8 @@ impl Agent {
             }
         };
         context.spawn(supervise.into_actor(self).map(move |(), actor, _| {
-            // A newer inspection may have replaced this entry.
+            // Remove the container's entry from `inspections` only if a newer inspection has not
+            // replaced it.
             let known = actor.inspections.get(&container);
             if known.is_some_and(|known| Arc::ptr_eq(&known.users, &opened)) {
                 actor.inspections.remove(&container);
@@ -270,13 +275,14 @@ async fn refresh_presence(container_directory: &Path, wanted: &Notify) {
         });
         tokio::time::sleep(vm::REFRESH_INTERVAL).await;
     }
-    // Reached only if a blocking task panicked. The VM would still stop after its idle timeout.
+    // Reached only if a blocking task panicked. Never return, because the inspection VM still stops
+    // by itself after its idle timeout.
     std::future::pending().await
 }
 
-/// Returns an order for a default-sized VM with the container's disks, so that a spare can be used
-/// instead of a cold boot. The network settings are kept, so the VM that reads the disks has no
-/// more network access than the running container.
+/// Returns the run order for an inspection VM. It has the container's disks but the default size,
+/// so that a spare can be used instead of a cold boot. It keeps the container's network settings,
+/// so it has no more network access than the running container.
 fn inspection_order(order: RunOrder) -> RunOrder {
     let defaults = EndpointDefaults::default();
     let spec = ContainerSpec {
@@ -341,7 +347,8 @@ mod tests {
         assert!(matches!(visit(&node).await, Err(InspectionError::Refused(_))));
     }
 
-    /// The inspection runs on one host and the start on another.
+    /// One host inspects the container's files while another host is ordered to start the
+    /// container.
     #[actix_rt::test]
     async fn start_on_another_host_ends_inspection_after_last_user() {
         let (here, there) = Machine::two();
@@ -373,7 +380,8 @@ mod tests {
         assert_eq!(spec.network, network);
     }
 
-    /// The node keeps spare VMs of the default template kind, so an inspection can use one of them.
+    /// The node keeps spares of the default VM template, so an inspection VM that uses this
+    /// template can start from a spare.
     #[actix_rt::test]
     async fn inspection_uses_default_template_kind_for_any_container() {
         let machine = Machine::new();

@@ -31,7 +31,7 @@ pub struct Located {
 }
 
 impl Located {
-    /// Returns the readers of the run's output.
+    /// Returns the clients that are attached to the run's output.
     pub fn readers(&self) -> Readers {
         self.run.as_ref().map_or_else(Readers::of_ended_run, |run| run.readers().clone())
     }
@@ -56,8 +56,8 @@ impl Handler<Posted<Locate>> for Agent {
 }
 
 impl Agent {
-    /// Drops a container's local state. Its location is kept for a while, because streams may still
-    /// request its output.
+    /// Drops a container's local state, except its entry in `locations`. That entry is kept for a
+    /// while, because streams may still request the container's output.
     pub(super) fn forget(&mut self, container: ContainerId) {
         self.local.remove(&container);
         self.exit_facts.remove(&container);

@@ -59,7 +59,8 @@ impl Agent {
         !steps.is_empty()
     }
 
-    /// Returns the migration directive for a run, if its order is to send or receive.
+    /// Returns the instructions for this host's side of a migration, or `None` unless `order` is to
+    /// send or receive the run.
     pub(super) fn migration(&self, order: &VmOrder) -> Option<MigrationDirective> {
         let side = if is_received(order) { MigrationSide::Target } else { MigrationSide::Source };
         let (Want::Send { run, order } | Want::Receive { run, order }) = &order.want else {
@@ -74,7 +75,7 @@ impl Agent {
         })
     }
 
-    /// Records the outcome of a migration as it is reported.
+    /// Records `fact`, the outcome of a migration, when it is reported to the cell.
     pub(super) fn migrated(
         &mut self,
         container: ContainerId,
@@ -82,7 +83,8 @@ impl Agent {
         fact: &Fact,
         context: &mut Context<Self>,
     ) {
-        // An adopted run reports its last migration, however old, so ignore outdated outcomes.
+        // A run adopted after a node restart reports its last migration, however old. Ignore the
+        // outcome if a newer migration is known.
         if self.migrations.get(&container).is_none_or(|known| known.number <= number) {
             let stage = LocalMigrationStage::Settled { told: true };
             self.migrations.insert(container, LocalMigration { number, stage });
@@ -141,9 +143,9 @@ impl Agent {
         context: &mut Context<Self>,
     ) {
         let datastore = self.services.datastores.borrow().get(&order.datastore).cloned();
-        // Without the datastore, the outcome is certain only on a target that copies no disks. A
-        // target that received disk copies may have run the VM on them, and only its record next to
-        // those disks shows whether it did.
+        // If the datastore is unreachable, this host can be sure that the VM stayed on the source
+        // only if it is the target and the migration copies no disks. A target that received disk
+        // copies may have run the VM on them, which only its record beside those disks would show.
         let is_sure_to_stay =
             is_received(order) && migration_of(order).is_some_and(|one| one.copies.is_empty());
         let settle = async move {
@@ -152,7 +154,8 @@ impl Agent {
                     let directory = datastore.container(container);
                     migration::settle_without_run(directory, container, number, reason).await
                 }
-                // Only this host, the target, could have decided that the VM moved.
+                // Only this host, the target, could have committed the migration. It did not, so
+                // the VM stayed on the source host.
                 None if is_sure_to_stay => Ok(Fact::VmStayed { container, number, reason }),
                 None => Err(std::io::Error::other("the container VM's datastore is unreachable")),
             };

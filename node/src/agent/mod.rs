@@ -67,10 +67,11 @@ use tokio::sync::{mpsc, watch};
 pub use crate::compat::in_agent::*;
 
 const MAILBOX: usize = 1024;
-/// Capacity of the channel for facts from the VMs. A VM waits when the channel is full, so no fact
-/// is lost.
+/// Capacity of the channel on which VMs send facts (events such as a start or exit) to the agent. A
+/// VM waits when the channel is full, so no fact is lost.
 const FACTS_CAPACITY: usize = 1024;
-/// Interval at which failed operations are retried and unsent facts are resent.
+/// Interval at which the agent retries failed operations and tries again to send its queued reports
+/// to the session.
 const TICK: Duration = Duration::from_secs(1);
 
 /// The parts of the node that the agent depends on.
@@ -79,7 +80,8 @@ pub struct AgentContext {
     pub datastores: ReachedReader,
     pub hypervisor: Arc<dyn Hypervisor>,
     pub networks: Networks,
-    /// Migration channels that wait for the stream thread to connect them.
+    /// Live migration channels that are waiting for the node's stream thread to connect them to the
+    /// other host.
     pub passages: MigrationChannels,
     pub vm_metrics: VmMetrics,
     pub metrics: NodeMetrics,
@@ -89,16 +91,19 @@ pub struct Agent {
     services: AgentContext,
     session: Option<Mailbox<Report>>,
     facts: VmFacts,
-    /// The current session's assignment. `None` until the first one arrives.
+    /// The assignment (list of VMs to run) received in the current session with the leader. `None`
+    /// until the first one arrives.
     assignment: Option<Arc<Assignment>>,
     local: BTreeMap<ContainerId, LocalVm>,
     runs: BTreeMap<ContainerId, VmHandle>,
     /// The exit that was reported for each ended run, kept so that it can be reported again.
     exit_facts: BTreeMap<ContainerId, Fact>,
     migrations: BTreeMap<ContainerId, LocalMigration>,
-    /// The reported outcome of each settled migration.
+    /// The outcome that was reported for each container's finished migration, kept so that it can
+    /// be reported again.
     outcomes: BTreeMap<ContainerId, Fact>,
-    /// Runs that migrated to other hosts. Each is kept as long as its entry in `locations`.
+    /// Handles of runs that migrated to other hosts. A handle is kept as long as its container has
+    /// an entry in `locations`.
     departed: BTreeMap<ContainerId, VmHandle>,
     locations: BTreeMap<ContainerId, (Epoch, PathBuf)>,
     forgotten: VecDeque<ContainerId>,
@@ -107,8 +112,8 @@ pub struct Agent {
     /// Container directories whose deletion failed and will be retried.
     failed_discards: BTreeMap<ContainerId, DatastoreId>,
     unsent: Vec<Fact>,
-    /// Number of runs that were recently found lost with the host. While it is nonzero, `unsent` is
-    /// held back so that they are reported together.
+    /// Number of runs recently found to have ended with a host failure. While it is nonzero, the
+    /// reports in `unsent` are held back, so that these exits reach the leader in one batch.
     report_delays: usize,
     /// Whether the cell is waiting for a report of all runs on this host.
     roll_call_pending: bool,
@@ -184,7 +189,8 @@ impl Agent {
         self.changes.send_modify(|count| *count += 1);
     }
 
-    /// Executes diff steps until none remain. Background work calls this again when it completes.
+    /// Executes the steps that bring the local runs in line with the assignment, until none remain.
+    /// Background work calls this again when it completes.
     fn settle(&mut self, context: &mut Context<Self>) {
         loop {
             if self.settle_migrations(context) {
@@ -223,8 +229,8 @@ impl Agent {
                     container,
                     if frozen { StopSent::Frozen } else { StopSent::NotAsked },
                 );
-                // Setting `StopSent::NotAsked` above sent nothing to the VM, so unfreeze the VM
-                // explicitly.
+                // To thaw, call the VM directly: `send_stop` with `StopSent::NotAsked` above sent
+                // nothing to it.
                 if let Some(handle) = self.runs.get(&container).filter(|_| !frozen) {
                     handle.freeze(false);
                 }
@@ -247,8 +253,9 @@ impl Agent {
         }
     }
 
-    /// Applies the current order to a run. Its limits, networks or volume sizes may have changed
-    /// since it started, or during the check for a prior run.
+    /// Passes a run's entry in the current assignment on to its VM. The limits, networks or volume
+    /// sizes may have changed since the run started, or while the agent checked whether it had been
+    /// started before.
     fn apply_order(&self, container: &ContainerId, handle: &VmHandle) {
         let assignment = self.assignment.as_ref();
         let Some(order) = assignment.and_then(|all| all.vms.get(container)) else { return };
@@ -280,7 +287,8 @@ impl Agent {
         if let Some(LocalVm::Run { ending, .. }) = self.local.get_mut(&container) {
             *ending = stop;
         }
-        // A run whose prior-run check is still pending gets the order when the check completes.
+        // A run has no handle while the agent checks whether it was started before. It then gets
+        // the stop order when that check completes.
         if let Some(handle) = self.runs.get(&container) {
             apply_stop(handle, stop);
         }
@@ -365,8 +373,8 @@ impl Handler<Posted<AgentOrders>> for Agent {
             AgentOrders::AnswerRoll => {
                 self.assignment = None;
                 self.roll_call_pending = true;
-                // The restored cell has lost the orders that it gave earlier, so clear each run's
-                // migration order.
+                // After a restore or recovery, the cell has lost the migration orders that it gave
+                // earlier, so clear them on every run.
                 self.runs.values().for_each(|run| run.migrate(None));
                 self.runs.values().for_each(|run| run.set_is_ours(false));
                 self.answer_roll_call();

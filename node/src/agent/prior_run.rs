@@ -55,7 +55,8 @@ pub async fn check_prior_run(reached: &Reached, run_directory: &Path, query: Run
     }
 }
 
-/// Resolves the run's paths on this host, or returns the reason why it cannot run here.
+/// Returns the run's VM settings with its paths resolved on this host, or the reason why it cannot
+/// run here.
 pub fn settings_of(
     reached: &Reached,
     run_directory: &Path,

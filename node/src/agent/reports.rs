@@ -12,11 +12,12 @@ use std::time::Duration;
 
 /// Docker's exit code for a container that could not be started.
 const NOT_STARTED: i32 = 128;
-/// Delay that batches the reports of runs lost with the host, which are discovered one at a time.
-/// With a single report, the cell can restart them in priority and dependency order.
+/// Time for which exit reports are held back after a run is found to have ended with a host
+/// failure. Such runs are discovered one at a time, and one batched report lets the cell restart
+/// them in priority and dependency order.
 const LOSS_BATCH_DELAY: Duration = Duration::from_millis(500);
 
-/// Sets the recipient of facts. Facts are queued until then.
+/// Sets the mailbox to which the agent reports facts (VM events). Facts are queued until it is set.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct SetReportSink(pub Mailbox<Report>);
@@ -89,8 +90,8 @@ impl Agent {
         }
     }
 
-    /// Sends the queued facts. If the session's mailbox is full, they stay queued until the next
-    /// tick.
+    /// Sends the queued facts (VM events) to the session with the leader. If its mailbox is full,
+    /// they stay queued until the agent's next tick.
     pub(super) fn send(&mut self) {
         let Some(session) = self.session.as_ref().filter(|_| self.report_delays == 0) else {
             return;

@@ -12,8 +12,8 @@ use crate::vm::{VmHandle, VmPhase};
 use berth_model::{DatastoreId, Fact, FoundVm};
 
 impl Agent {
-    /// If a roll call is pending, queues the complete answer. Queues nothing until every run can be
-    /// reported.
+    /// If a restored cell's roll call is pending, queues the report of all runs on this host.
+    /// Queues nothing until every run can be reported.
     pub(super) fn answer_roll_call(&mut self) {
         if !self.roll_call_pending {
             return;

@@ -115,7 +115,8 @@ async fn discard_kills_run_and_deletes_its_directory() {
     node.assign(false, &[(container(1), 1, Want::Discard)]).await;
     check(&mut node, &["exited 1 137", "discarded 1"]).await;
     assert!(!machine.datastore.container(container(1)).exists());
-    // A new leader may not have received the report.
+    // In a new session the agent reports the discard again, because a new leader may not have
+    // received the first report.
     node.assign(true, &[(container(1), 1, Want::Discard)]).await;
     check(&mut node, &["discarded 1"]).await;
 }
@@ -199,8 +200,8 @@ async fn no_run_starts_without_leader_session() {
     check(&mut node, &["started 1"]).await;
     node.assign(false, &[(container(1), 2, run.clone())]).await;
     node.lose_session().await;
-    // The old epoch was killed on the last leader's order. The new epoch waits for the next
-    // session.
+    // The run of epoch 1 was killed because of the last assignment. The run of epoch 2 does not
+    // start until the next session with a leader.
     check(&mut node, &["exited 1 137"]).await;
     let located = node.locator().ask(Locate(container(1))).await.flatten().unwrap();
     assert!(located.run.is_none() && node.no_fact());

@@ -28,7 +28,8 @@ pub struct LocalMigration {
 pub enum LocalMigrationStage {
     /// The outcome is not known yet.
     Open,
-    /// The outcome is known. `told` is true if it was reported to this session or is queued.
+    /// The migration's outcome is known. `told` is true if it was reported, or is queued for
+    /// reporting, in the current session with the leader.
     Settled { told: bool },
 }
 
@@ -37,8 +38,8 @@ pub enum LocalMigrationStage {
 pub enum MigrationDiffStep {
     /// Prepare to receive the run.
     Receive,
-    /// Abort the migration unless it is already decided, and report the outcome. Used when no local
-    /// run will report it.
+    /// Abort the migration unless its outcome is already decided, and report the outcome. Used when
+    /// this host has no run of the container that would report it.
     Settle,
     Report,
     /// Drop the state of a migration that is not in the assignment.
@@ -96,7 +97,8 @@ fn step_for_order(
     }
     let is_past = |epoch: &Epoch| *epoch < order.epoch;
     let is_free = match local {
-        // The run reports the outcome itself, or is about to end.
+        // No step is needed: the local run either reports the migration's outcome itself, or has an
+        // older epoch and is about to end.
         Some(LocalVm::Run { epoch, .. }) if *epoch <= order.epoch => return None,
         Some(LocalVm::Discarding) => return None,
         Some(LocalVm::Run { .. }) => false,

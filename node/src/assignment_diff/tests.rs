@@ -87,7 +87,7 @@ enum Event {
     SessionOpens,
 }
 
-/// The state that survives a node restart: the datastore and the hypervisors.
+/// The simulated state that survives a node restart: the datastore and the hypervisor processes.
 #[derive(Default)]
 struct World {
     alive: BTreeMap<ContainerId, Epoch>,
@@ -323,7 +323,8 @@ proptest! {
             host.event(event);
         }
         host.in_session = true;
-        // A run may have to be adopted or started before it can be stopped.
+        // Execute the diff's steps twice, because a run may have to be adopted or started before it
+        // can be stopped.
         host.settle();
         host.settle();
         let taken: Vec<_> = host.steps().iter().filter_map(DiffStep::name).collect();

@@ -7,7 +7,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsFd as _;
 use std::path::Path;
 
-/// Maximum number of addresses reported. The lowest addresses are kept.
+/// Maximum number of IP addresses that a host reports. If it has more, the numerically lowest are
+/// reported.
 const ADDRESSES_MAX: usize = 256;
 
 /// Returns this host's addresses, except loopback and link-local addresses. `publishing` is the
@@ -32,7 +33,7 @@ fn namespace_addresses(namespace: &Path) -> Option<BTreeSet<IpAddr>> {
         move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network)).ok()?;
         Some(current_namespace_addresses())
     };
-    // Use a throwaway thread, because it stays in the other namespace.
+    // Use a throwaway thread, because the thread never leaves the network namespace that it enters.
     std::thread::scope(|scope| scope.spawn(enter_and_read).join().ok().flatten())
 }
 
@@ -74,7 +75,8 @@ mod tests {
         let give = |last: u8| format!("ip link set lo up; ip address add 192.0.2.{last}/32 dev lo");
         let given = Command::new("sh").args(["-ec", &give(7)]).status().unwrap();
         assert!(given.success());
-        // The namespace exists for as long as this process runs in it.
+        // Keep the child shell waiting on stdin, because its network namespace exists only while it
+        // runs.
         let stay = format!("{}; echo; read -r _", give(8));
         let mut there = Command::new("unshare")
             .args(["--net", "sh", "-ec", &stay])

@@ -24,7 +24,8 @@ use std::path::{Path, PathBuf};
 /// Name of the file in the host's run directory that holds the host id.
 const HOST_FILE: &str = "host";
 
-/// Proof that no fence lists the run. Hold it until the launch has finished or been abandoned.
+/// Proof that no fence lists the run that is about to launch. Hold it until the VM's launch has
+/// finished or been abandoned.
 #[derive(Debug)]
 #[must_use]
 pub struct LaunchPermit {
@@ -70,8 +71,8 @@ fn check_fences(settings: &VmSettings) -> io::Result<Result<LaunchPermit, Launch
     Ok(Ok(LaunchPermit { _lock: lock }))
 }
 
-/// Returns the directories to check for fences: the keeper's local copies, and the datastores of
-/// the run's disks, which the keeper may not have read yet.
+/// Returns the directories to check for fences: the keeper's local copies of the fences, and the
+/// originals on the datastores of the run's disks, which the keeper may not have copied yet.
 fn directories(settings: &VmSettings) -> io::Result<BTreeSet<PathBuf>> {
     let mut directories = BTreeSet::new();
     // The run directory is `<run>/<id>/<epoch>`. An inspection VM runs no container, so fences do
@@ -83,7 +84,8 @@ fn directories(settings: &VmSettings) -> io::Result<BTreeSet<PathBuf>> {
     }
     if let Some(host) = found(fs::read_to_string(run.join(HOST_FILE)))? {
         let host: HostId = host.parse().map_err(io::Error::other)?;
-        // The paths are `<datastore>/containers/<id>` and `<datastore>/volumes/<folder>/<id>`.
+        // Find each datastore's root from the disk directories, which are
+        // `<datastore>/containers/<id>` and `<datastore>/volumes/<folder>/<id>`.
         let volumes = settings.volumes.iter().filter_map(|disk| disk.directory.ancestors().nth(3));
         let datastores = volumes.chain(settings.directory.ancestors().nth(2));
         directories.extend(datastores.map(|datastore| fences::directory(datastore, host)));

@@ -20,8 +20,9 @@ use std::path::{Path, PathBuf};
 
 const EXACTLY_ONE: &str = "exactly-one";
 
-/// Marks the run as exactly-one. Call this before the run gets its own address, which its settings
-/// do not record.
+/// Marks a running run as exactly-one for the keeper. A run becomes exactly-one when it gets its
+/// own network address, which its saved settings do not show. Call this before that address is
+/// used.
 pub fn mark_exactly_one(run_directory: &Path) -> io::Result<()> {
     fs::write(run_directory.join(EXACTLY_ONE), "")
 }
@@ -36,8 +37,8 @@ pub(super) fn paths(settings: &VmSettings, run_directory: &Path) -> io::Result<V
     let mut paths = vec![settings.directory.clone()];
     for volume in &settings.volumes {
         let (copy, disk) = links(run_directory, &volume.volume.id.serial());
-        // Read the `copy` link first: it is renamed to the `disk` link, so the opposite order could
-        // miss both.
+        // Read the `copy` link before the `disk` link. A finishing volume move renames the first to
+        // the second, so the opposite order could miss both.
         paths.extend(found(fs::read_link(copy))?);
         paths.push(found(fs::read_link(disk))?.unwrap_or_else(|| volume.directory.clone()));
     }

@@ -44,7 +44,7 @@ pub fn write(directory: &Path, fence: &Fence) -> io::Result<()> {
     let path = directory.join(fence.number.to_string());
     let draft = directory.join(format!("{DRAFT}{}", berth_node_base::randomness::word()));
     let linked = write_durably(&draft, &seal(fence)).and_then(|()| fs::hard_link(&draft, &path));
-    // If this fails, the keeper deletes the leftover temporary file.
+    // If this removal fails, the fenced host's keeper deletes the leftover temporary file later.
     let _ = fs::remove_file(&draft);
     ignore_error(ErrorKind::AlreadyExists, linked)?;
     sync_directory(directory)?;
@@ -76,8 +76,8 @@ pub fn list(directory: &Path) -> io::Result<Vec<Fence>> {
     Ok(fences)
 }
 
-/// Deletes the given fences and all temporary files. A witness that loses its temporary file in
-/// mid-write retries.
+/// Deletes the given fences and all temporary files. If a witness was still writing a fence to one
+/// of those temporary files, it retries.
 pub(super) fn delete(directory: &Path, numbers: &[FenceNumber]) -> io::Result<()> {
     let names: Vec<String> = numbers.iter().map(FenceNumber::to_string).collect();
     for entry in fs::read_dir(directory)? {
@@ -189,7 +189,7 @@ mod tests {
     }
 }
 
-/// Fuzz tests. Anything with access to a datastore can write these files.
+/// Fuzz tests for fence files, which anything with access to the datastore can write.
 #[cfg(test)]
 mod parsers {
     use super::*;

@@ -62,9 +62,9 @@ pub use crate::compat::in_keeper::*;
 const TICK: Duration = Duration::from_millis(100);
 /// Capacity of the keeper's event channel. Senders wait when it is full.
 const EVENTS_CAPACITY: usize = 64;
-/// How long a new keeper waits for its first renewals before it acts. It holds no lease yet, and
-/// would otherwise briefly freeze all runs. With a watchdog it does not wait, because the watchdog
-/// may have been about to reset the host.
+/// How long a newly started keeper waits for its first lease renewals before it acts on runs. Until
+/// then it holds no lease, and would briefly freeze all runs. A keeper with a watchdog does not
+/// wait, because the watchdog may be about to reset the host.
 const FIRST_RENEWALS_TIMEOUT: Millis = 500;
 /// File in the run directory with the lease duration that the node last sent.
 const LEASE_SECONDS: StateFile<u32> = StateFile::new("lease-seconds", Format(0x4e06));
@@ -130,7 +130,8 @@ pub async fn run(options: Options, shutdown: impl Future<Output = ()>) -> Result
         }
     }
     serving.abort();
-    // Wait for the aborted task, so that its socket is released.
+    // Wait until the aborted server task has ended, so that the keeper's listening socket is
+    // released.
     let _ = serving.await;
     if let Some(watchdog) = runtime.watchdog {
         // `disarm` logs its own errors.
@@ -177,7 +178,8 @@ impl KeeperRuntime {
         let writer = |datastore| writer::start(options, datastore, &boot, events.clone());
         let writers: Vec<_> = options.datastores.iter().map(writer).collect::<Result<_, _>>()?;
         survey::start(options, events.clone())?;
-        // Open the watchdog last, because nothing may fail once it is armed.
+        // Open the watchdog last: opening arms it, and a startup failure after that would reset the
+        // host.
         let watchdog = options.watchdog.as_deref().map(Watchdog::open).transpose()?;
         let is_strong = watchdog.as_ref().is_some_and(|watchdog| watchdog.is_strong);
         let now = since_boot_ms();
@@ -239,7 +241,8 @@ impl KeeperRuntime {
     }
 
     fn execute_step(&self, surveyed: &Surveyed, decision: KeeperDecision) -> bool {
-        // Send every signal before logging anything, because logging may block on a disk.
+        // Freeze, thaw or kill all the runs before logging anything, because logging may block on a
+        // disk.
         let taken: Vec<_> = (decision.steps.iter())
             .filter_map(|(id, step)| Some((*id, *step, surveyed.processes.get(id)?.apply(*step))))
             .collect();

@@ -10,14 +10,15 @@ use std::path::PathBuf;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Options {
-    /// Must match the node's host ID.
+    /// ID of this host. Must match the host ID in the node's configuration.
     pub host_id: HostId,
     /// Must match the node's run directory, which holds the runs and the keeper's socket.
     pub run_directory: PathBuf,
     /// Watchdog device that resets the host if the keeper fails. By default no watchdog is used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub watchdog: Option<PathBuf>,
-    /// Must match the node's datastores.
+    /// The datastores on which the keeper renews leases. Must match the datastores in the node's
+    /// configuration.
     #[serde(default)]
     pub datastores: Vec<DatastoreOptions>,
     #[serde(default)]

@@ -42,8 +42,8 @@ impl HypervisorProcess {
         Ok(Some(HypervisorProcess { pid, handle, group, is_freeze_requested, is_killed }))
     }
 
-    /// Freezes, thaws or kills the process. Returns whether `step` changed the state that this
-    /// keeper had requested, and the result of the operation.
+    /// Freezes, thaws or kills the process. Returns a flag and the result of the operation. The
+    /// flag is `false` if `step` only repeats the state that this keeper had already requested.
     pub fn apply(&self, step: KeeperStep) -> (bool, io::Result<()>) {
         match step {
             KeeperStep::Freeze => {
@@ -71,15 +71,16 @@ impl HypervisorProcess {
 
     /// Returns whether this keeper froze the process and no thread can execute guest or QEMU code.
     /// A thread blocked on disk I/O counts as frozen, because it stops before it leaves the kernel.
-    /// Its pending write is then equivalent to dirty pages in the host's cache, and the disk lock
-    /// protects a successor run from both.
+    /// Its pending write is no worse than dirty pages in the host's cache: the disk's lock protects
+    /// a replacement run from both.
     pub fn is_frozen(&self) -> bool {
         self.is_freeze_requested.load(Ordering::Relaxed)
             && (self.group_is_frozen() || self.is_stopped())
     }
 
-    /// Does not use `cgroup.events`, which waits for all pending disk I/O and, on Linux 6.1, for a
-    /// KVM kernel thread that never freezes.
+    /// Whether the process is in a frozen cgroup and none of its threads is running. Avoids
+    /// `cgroup.events`, which reports a freeze only after all pending disk I/O and, on Linux 6.1,
+    /// waits for a KVM kernel thread that never freezes.
     fn group_is_frozen(&self) -> bool {
         let Some(group) = &self.group else { return false };
         let read = |name| fs::read_to_string(group.join(name)).unwrap_or_default();
@@ -118,7 +119,9 @@ impl HypervisorProcess {
     }
 }
 
-/// Once any thread has handled SIGSTOP, threads in uninterruptible sleep stop as soon as they wake.
+/// Whether the thread state letters (as in `ps`) show a stopped process. Threads in uninterruptible
+/// sleep count as stopped once another thread has handled SIGSTOP, because they stop as soon as
+/// they wake.
 fn are_stopped(states: &str) -> bool {
     states.chars().all(|state| "TtZD".contains(state))
         && (states.contains(['T', 't']) || !states.contains('D'))

@@ -21,7 +21,7 @@ const ACCEPT_RETRY: Duration = Duration::from_secs(1);
 /// A message from the node to the keeper, sent at least once per second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ToKeeper {
-    /// Heartbeat of a node that does not support fences.
+    /// Heartbeat from a node whose release does not support fences.
     Beat,
     Word(NodeHeartbeat),
 }
@@ -36,7 +36,7 @@ pub enum FromKeeper {
 /// The node's periodic message to the keeper.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeHeartbeat {
-    /// The host's own view of its connectivity.
+    /// The host's own assessment of its network connectivity.
     pub standing: HostConnectivity,
     /// Lease duration set by the cell. `None` if the cell has never sent it.
     pub lease_seconds: Option<u32>,
@@ -52,7 +52,7 @@ pub struct KeeperStatus {
     pub is_strong: bool,
     /// Number of currently frozen runs.
     pub frozen: u64,
-    /// Counts since the keeper started: runs frozen, runs killed and fences applied.
+    /// Number of runs frozen since the keeper started. `kills` likewise counts the runs killed.
     pub freezes: u64,
     pub kills: u64,
     /// Number of fences applied since the keeper started.

@@ -24,7 +24,7 @@ use tokio::sync::mpsc;
 
 const PERIOD: Duration = Duration::from_millis(250);
 
-/// A survey result, with handles to the hypervisor processes of its runs.
+/// The result of one scan for this host's runs, with handles to their hypervisor processes.
 pub(super) struct Surveyed {
     pub survey: RunSurvey,
     pub processes: BTreeMap<RunId, Arc<HypervisorProcess>>,
@@ -114,7 +114,9 @@ impl Surveyor {
         };
         let mut may_launch = false;
         known.process = process.or_else(|| {
-            // Check the launch lock first: the launcher holds it until the process can be found.
+            // Check the launch lock before looking for the hypervisor process. The node holds that
+            // lock until the process can be found, so in this order a launching run cannot be
+            // missed.
             may_launch = found(is_admitted(&directory)).map_or(true, |held| held == Some(true));
             let process = HypervisorProcess::find(&directory, id);
             may_launch |= process.is_err();

@@ -244,7 +244,8 @@ async fn restarted_keeper_thaws_runs_and_clean_shutdown_withdraws_lease() {
     let keeper = host.keeper();
     until(|| guest.is_frozen()).await;
     keeper.crash().await;
-    // A real crash would have closed the listening socket.
+    // Remove the keeper's socket file, because the simulated crash, unlike a real one, does not
+    // close the listening socket.
     fs::remove_file(socket(&host.options.run_directory)).unwrap();
     host.mount();
     let keeper = host.keeper();
@@ -363,7 +364,8 @@ async fn node_stops_fenced_run_gracefully_and_refuses_fenced_launch() {
     let want = stage.run("forever");
     stage.assign(true, &[(container(1), 1, want.clone())]).await;
     assert!(matches!(stage.fact().await, Fact::VmStarted { .. }));
-    // A fence found by the first renewal gets no grace period, so wait for the second renewal.
+    // Wait for the second lease renewal before writing the fence. The lease counts as lapsed until
+    // the first renewal completes, so a fence found by that renewal would get no grace period.
     until(|| host.lease().is_some()).await;
     let first = host.lease().map(|lease| lease.counter);
     until(|| host.lease().is_some_and(|lease| Some(lease.counter) != first)).await;

@@ -16,22 +16,23 @@ use std::path::Path;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 
-/// Sets the timeout. With some drivers, this ioctl does not start the timer.
+/// The ioctl that sets the watchdog's timeout. With some drivers, it does not start the timer.
 const WDIOC_SETTIMEOUT: u32 = 0xc004_5706;
 /// Reads the driver's `struct watchdog_info`.
 const WDIOC_GETSUPPORT: u32 = 0x8028_5700;
 /// Driver option flag: the timer keeps running if the keeper crashes.
 const WDIOF_MAGICCLOSE: u32 = 0x100;
-/// The identity of `ipmi_watchdog`, which has magic close but reports no options.
+/// Identity string of the `ipmi_watchdog` driver, which supports magic close but does not report
+/// `WDIOF_MAGICCLOSE` or any other option flag.
 const IPMI: &str = "IPMI";
-/// Timeout that a device must support, in seconds. The shortest lease may have only this much time
-/// left.
+/// A watchdog device must support a timeout this short, in seconds, because a lease of the minimum
+/// duration may have only this much time left.
 const SECONDS_SHORT: u64 = 3;
-/// Shortest timeout to set, in seconds. With less time left, the watchdog is not fed and the
-/// previous timeout expires.
+/// Shortest watchdog timeout to set, in seconds. With less time left until the reset deadline, the
+/// watchdog is not fed, and its previous timeout runs out.
 const SECONDS_MIN: u64 = 2;
 const SECONDS_MAX: u64 = 60;
-/// Minimum interval between feeds that only postpone the reset.
+/// Minimum interval between watchdog feeds. A feed that moves the reset deadline earlier is exempt.
 const PERIOD: Millis = 500;
 
 pub(super) struct Watchdog {
@@ -107,8 +108,8 @@ fn run_watchdog(mut device: &File, is_strong: bool, commands: &Receiver<Watchdog
             continue;
         }
         let seconds = (at.saturating_sub(now) / 1000).min(SECONDS_MAX);
-        // A timeout that was set while no run depended on a lease may be far too long, so shorten
-        // it.
+        // If the reset deadline is imminent but the device's timer still has long to run, shorten
+        // the timer. It may have been set while no run depended on a lease.
         let is_overdue =
             is_strong && seconds < SECONDS_MIN && expires_at > now + SECONDS_SHORT * 1000;
         match feed(device, is_strong, if is_overdue { SECONDS_SHORT } else { seconds }) {
@@ -132,9 +133,9 @@ fn feed(mut device: &File, is_strong: bool, seconds: u64) -> Option<u64> {
     })
 }
 
-/// Sets the timeout and returns the value that the device chose. `ipmi_watchdog` starts its timer
-/// only on the keep-alive that follows, also after a BMC restart. The keep-alive fails if the BMC
-/// refuses it.
+/// Sets the timeout, sends a keep-alive, and returns the timeout that the device chose. The
+/// keep-alive is needed because `ipmi_watchdog` starts its timer only then, also after a BMC
+/// restart. Fails if the BMC refuses the keep-alive.
 fn arm(mut device: &File, seconds: u64) -> io::Result<u64> {
     let set = set_timeout(device, seconds)?;
     device.write_all(b".").map(|()| set)
@@ -169,15 +170,16 @@ fn set_timeout(device: &File, seconds: u64) -> io::Result<u64> {
     u64::try_from(seconds).map_err(io::Error::other)
 }
 
-/// Returns `false` for Intel's TCO timer, which resets the host on its first or second expiry,
-/// depending on the firmware. Halving the timeout is no fix: a timer that resets on first expiry
-/// would fire while a run is still being frozen.
+/// Whether the watchdog with this identity resets the host when its timeout expires. `false` for
+/// Intel's TCO timer, which resets on the first or second expiry, depending on the firmware.
+/// Halving the timeout is no fix: a timer that resets on first expiry would fire while a run is
+/// still being frozen.
 pub fn resets_in_time(identity: &str) -> bool {
     !identity.starts_with("iTCO")
 }
 
-/// Returns the reason why the driver with this identity gives only weak fences even though its
-/// timer runs, if there is one.
+/// Returns the reason why the watchdog driver with this identity may fail to reset the host in time
+/// although its timer runs, or `None` if it is reliable.
 pub fn weakness(identity: &str) -> Option<String> {
     weakness_in(Path::new("/sys"), identity)
 }

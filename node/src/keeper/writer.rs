@@ -28,11 +28,13 @@ struct LeaseWriter {
     host: HostId,
     boot: String,
     counter: u64,
-    /// The datastore that was first found at the configured path.
+    /// The first datastore that was found at the configured path. A renewal fails if the path later
+    /// holds a different datastore.
     datastore: Option<Datastore>,
     lock: OwnLock,
     copies: PathBuf,
-    /// The fences currently stored in `copies`, or `None` if that is unknown.
+    /// The fences last copied to `copies`, the local directory that the node checks before a
+    /// launch. `None` if its contents are unknown.
     copied: Option<Vec<Fence>>,
     is_full: bool,
     /// Error of the previous renewal, kept to avoid logging it repeatedly.
@@ -66,9 +68,9 @@ pub(super) fn start(
             let failure = outcome.as_ref().err().cloned();
             if failure.is_some() && failure != writer.last_error {
                 let datastore = &writer.options.name;
-                // A datastore that was never found is not logged as an error, because the node
-                // should initialise it shortly. If the node does not, the lease is soon reported as
-                // gone.
+                // Log only at info level while the datastore has never been found, because the node
+                // should initialise it shortly. Otherwise the lease is soon reported as lost
+                // anyway.
                 match writer.datastore {
                     None => {
                         tracing::info!(datastore, error = failure, "waiting for the datastore")
@@ -100,7 +102,8 @@ impl LeaseWriter {
         {
             tracing::debug!(datastore = datastore.name, %error, "cannot delete old fences");
         }
-        // Not fatal: other hosts detect the missing lock, and the lease is valid without it.
+        // Failing to take this host's probe lock on the datastore is not fatal: other hosts detect
+        // that the lock is missing, and the lease is valid without it.
         if let Err(error) = self.lock.hold(&datastore, self.host) {
             tracing::debug!(datastore = datastore.name, %error,
                 "cannot take the lock that other hosts probe");
@@ -125,8 +128,9 @@ impl LeaseWriter {
     fn write(&mut self, path: &Path, renewal: Renewal) -> io::Result<()> {
         let Renewal { lease_ms, standing, mut obeyed, .. } = renewal;
         let Some(lease_ms) = lease_ms else { return lease::withdraw(path) };
-        // Acknowledge fences only after they are copied. Without the copy, the node could still
-        // launch a fenced run.
+        // List fences as applied in the lease only once they are copied to the local run directory.
+        // The node checks those copies before each launch, and without them could still launch a
+        // fenced run.
         obeyed.truncate(if self.copied.is_some() { APPLIED_FENCES_MAX } else { 0 });
         self.counter = self.counter.wrapping_add(1);
         let (host, boot, counter) = (self.host, self.boot.clone(), self.counter);
@@ -143,8 +147,9 @@ impl LeaseWriter {
         if self.is_full { lease::withdraw(path) } else { written }
     }
 
-    /// Copies the fences for the node. This precedes reporting them to the keeper loop, so a fenced
-    /// run that the keeper then finds unlaunched can never launch.
+    /// Copies the fences to the local directory that the node checks before each launch. This
+    /// happens before the keeper's main loop receives them, so a fenced run that the loop finds
+    /// unlaunched can never launch.
     fn copy(&mut self, fences: &[Fence]) {
         if self.copied.as_deref() == Some(fences) {
             return;
@@ -162,8 +167,9 @@ impl LeaseWriter {
     }
 }
 
-/// Lists the fences. A network file system client may cache a directory's absence for a long time,
-/// but an attempt to create the directory bypasses that cache.
+/// Lists the fences in `directory`. If the directory seems missing, tries to create it: that
+/// bypasses the cache of a network file system client, which may remember its absence for a long
+/// time.
 fn read_fences(directory: &Path) -> io::Result<Vec<Fence>> {
     match fences::list(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}

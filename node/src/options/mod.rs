@@ -67,7 +67,8 @@ pub struct Options {
     pub metrics_listen: SocketAddr,
     /// Holds state that does not survive a reboot: the sockets and process IDs of container VMs.
     pub run_directory: PathBuf,
-    /// Holds state that survives a reboot: the last applied generation and probe results.
+    /// Directory for state that survives a reboot: the generation of the last applied assignment,
+    /// and probe results.
     pub state_directory: PathBuf,
     #[serde(default)]
     pub datastores: Vec<DatastoreOptions>,
@@ -173,8 +174,8 @@ pub struct CloneOptions {
     pub enabled: bool,
     /// Number of spare VMs to keep ready for each recently used VM type, 0 to `most`.
     pub idle: usize,
-    /// Maximum total number of spare VMs, 0 to 1,000. Below this limit, the number follows demand.
-    /// With 0, every VM boots without a template.
+    /// Maximum total number of spare VMs, 0 to 1,000. Below this limit, the number of spares
+    /// follows the demand for them. With 0, every VM boots without a template.
     pub most: usize,
     /// Directory for templates, which nodes on the same host may share. Defaults to `templates` in
     /// `state_directory`.
@@ -232,7 +233,8 @@ pub struct CapacityOptions {
 #[serde(deny_unknown_fields)]
 pub struct NumaOptions {
     pub id: u16,
-    /// CPU that container VMs may use on this NUMA node. No reserve is subtracted.
+    /// CPU that container VMs may use on this NUMA node, in thousandths of a CPU. The host's
+    /// reserve is not subtracted from it.
     pub cpu_milli: u64,
     pub memory_mib: u64,
 }
@@ -260,14 +262,14 @@ pub enum GuestEgress {
     /// Guests reach everything that the host reaches, including its loopback. Suitable if the node
     /// has a dedicated machine or network namespace.
     Allow,
-    /// Guests cannot reach the host's loopback. QEMU's user network cannot block only loopback, so
-    /// no packet leaves the host.
+    /// Guests cannot reach the host's loopback. QEMU's user network cannot block loopback alone, so
+    /// guests cannot reach anything outside the host either.
     #[default]
     LoopbackProtected,
 }
 
-/// The data path for the frames of newly started container VMs. Running VMs keep their current
-/// driver.
+/// The data path for the Ethernet frames of newly started container VMs. Running VMs keep their
+/// current network driver.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum NetworkDriver {

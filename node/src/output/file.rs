@@ -112,8 +112,8 @@ fn reader_at(file: &File, offset: u64) -> io::Result<(RecordReader, u64)> {
         let boundary = offset + start as u64;
         let mut records = RecordReader::starting_at(boundary);
         let end = bytes.len().min(start + HEADER + PAYLOAD_MAX);
-        // Most offsets fail on the first byte, so check a short prefix before copying a full
-        // record.
+        // Most offsets are not a record start, which their first byte already shows. So parse a
+        // short prefix before copying a whole record's worth of bytes.
         records.push(&bytes[start..end.min(start + 4)]);
         if records.next().is_err() {
             continue;

@@ -34,8 +34,8 @@ impl RegistrySession {
     }
 
     /// Requests a blob from `offset` on. Also returns the offset at which the response really
-    /// starts, because a registry may ignore range requests. The caller retries, so that it can
-    /// report the delay.
+    /// starts, because a registry may ignore range requests. Retries are left to the caller, which
+    /// reports the retry delay to the client.
     pub async fn blob(
         &self,
         digest: BlobDigest,
@@ -53,7 +53,8 @@ impl RegistrySession {
     }
 
     /// Whether the repository has the blob. Also returns `false` if the registry rejects the check,
-    /// as some do for a new repository. If pushing is forbidden, the upload reports that.
+    /// as some do for a new repository. If pushing is forbidden, the following upload fails with
+    /// that error.
     pub async fn has_blob(&self, digest: BlobDigest) -> Result<bool, RegistryError> {
         match self.object(Method::HEAD, "blobs", &digest.to_string(), |request| request).await {
             Ok(_) => Ok(true),
@@ -69,7 +70,8 @@ impl RegistrySession {
         from: Option<&str>,
     ) -> Result<UploadStart, RegistryError> {
         match self.post_upload(digest, from).await {
-            // A mount needs pull access to the other repository, but an upload does not.
+            // Retry as a plain upload, which unlike a cross-repository blob mount needs no pull
+            // access to the repository `from`.
             Err(error) if from.is_some() && error.is_rejection() => {
                 self.post_upload(digest, None).await
             }

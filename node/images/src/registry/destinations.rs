@@ -20,7 +20,8 @@ use std::error::Error;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-/// The kind of request that a destination is checked for.
+/// The kind of request that a registry directs to another URL. It determines which URLs are
+/// allowed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DestinationAccess {
     /// A redirected GET or HEAD, without credentials.
@@ -104,8 +105,9 @@ fn is_blob(url: &Url) -> bool {
         && url.query().is_none()
 }
 
-/// DNS resolver for the HTTP client. It checks the addresses that are actually connected to, so a
-/// name cannot pass the check with one address and then resolve to another.
+/// DNS resolver for the HTTP client that rejects forbidden addresses. It checks the very addresses
+/// that the client connects to, so a name cannot pass the check with one address and then resolve
+/// to another.
 #[derive(Clone)]
 pub struct CheckedResolver {
     /// Names that may resolve to any address, including an address of this host.

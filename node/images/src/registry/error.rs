@@ -27,7 +27,7 @@ pub enum RegistryError {
     /// An error response from the registry, with its code and message.
     #[error("{}: {message}", .code.to_lowercase().replace('_', " "))]
     Refused { status: u16, code: String, message: String },
-    /// The registry is busy, and sent `Retry-After`.
+    /// The registry is busy, and requested a delay with the `Retry-After` header.
     #[error("{refusal}; retry after {} seconds", .retry_after.as_secs())]
     Throttled { refusal: Box<RegistryError>, retry_after: Duration },
     #[error("no basic auth credentials")]
@@ -103,7 +103,8 @@ impl RegistryError {
         let refusal: ErrorResponse = serde_json::from_slice(&body).unwrap_or_default();
         let (code, message) = match refusal.errors.into_iter().next() {
             Some(single) => (single.code, single.message),
-            // A response to HEAD has no body.
+            // Without an error in the body, as in a response to HEAD, derive the code and message
+            // from the HTTP status.
             None if status == StatusCode::NOT_FOUND => {
                 ("MANIFEST_UNKNOWN".to_owned(), "manifest unknown".to_owned())
             }
@@ -158,8 +159,8 @@ impl RegistryError {
         }
     }
 
-    /// Returns the error kind and message for a client that requested `name`, including its tag,
-    /// from `repository`.
+    /// Returns the error kind and message to report to a client that requested the image `name`
+    /// (with its tag) from `repository`.
     pub fn for_client(&self, repository: &Repository, name: &str) -> (RegistryErrorKind, String) {
         let text = berth_node_base::error_chain::with_causes(self);
         match self {

@@ -43,7 +43,8 @@ impl Descriptor {
 
 /// The image manifest that a tag or digest resolves to.
 pub struct Manifest {
-    /// Digest that the name resolves to: of the manifest itself, or of the list that contains it.
+    /// Digest that the image's tag resolves to. For a multi-platform image this is the digest of
+    /// the manifest list, and otherwise of this manifest.
     pub digest: BlobDigest,
     pub config: Descriptor,
     /// Layer descriptors, lowest first.
@@ -69,7 +70,7 @@ impl Document {
             let fit = PlatformFit::of(entry.platform.as_ref())?;
             Some((fit, entry))
         });
-        // The first entry wins a tie.
+        // If several manifest list entries match the platform equally well, the first is chosen.
         let best_entry = fitting.min_by_key(|(fit, _)| *fit);
         best_entry
             .map(|(_, best_entry)| Some(best_entry.digest))
@@ -124,9 +125,9 @@ impl RegistrySession {
         document.image(reference, top.digest)
     }
 
-    /// Whether a tag or digest still names this manifest. Uses HEAD, which Docker Hub does not
-    /// count as a pull. Returns `false` if HEAD is inconclusive: its response has no body, so a GET
-    /// must provide the result or the error.
+    /// Whether `reference` (a tag or digest) still resolves to `digest`. Uses HEAD, which Docker
+    /// Hub does not count as a pull. Also returns `false` if HEAD is inconclusive, so that the
+    /// caller sends a GET, whose body holds the manifest or the error.
     pub async fn is_unchanged(
         &self,
         reference: &str,
@@ -193,7 +194,8 @@ fn platform_of(config: &[u8]) -> Result<ImagePlatform, RegistryError> {
         .map_err(|error| RegistryError::Answer(format!("image config: {error}")))
 }
 
-/// A manifest as Docker Engine writes it, so that the same image has the same digest.
+/// A manifest serialized exactly as Docker Engine does it, so that an image has the same digest
+/// whether berth or Docker pushes it.
 pub struct PushedManifest {
     bytes: Vec<u8>,
     pub digest: BlobDigest,

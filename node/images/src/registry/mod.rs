@@ -76,7 +76,7 @@ struct Inner {
     cache: Mutex<Vec<CachedRegistry>>,
 }
 
-/// A registry that was contacted before.
+/// The cached HTTP transport for a registry that was contacted before.
 struct CachedRegistry {
     host: String,
     insecure: bool,
@@ -158,8 +158,8 @@ impl Registries {
         Ok(routes)
     }
 
-    /// Adds the routes to `host`. A host that is not listed as insecure is tried with verified TLS
-    /// first.
+    /// Appends the ways to reach the registry or mirror `host` to `routes`. Unless `host` is listed
+    /// as insecure, the route with verified TLS comes first.
     fn add_routes(
         &self,
         routes: &mut Vec<RegistryRoute>,
@@ -232,7 +232,8 @@ impl Registries {
                 // A proxy cannot reach this host's loopback.
                 builder = builder.no_proxy();
             } else if let Some(proxy) = &options.proxy {
-                // Without a configured proxy, the node's environment variables select the proxy.
+                // Use the proxy from the registry options. If they name none, the HTTP client takes
+                // its proxy from the node's environment variables.
                 let except = NoProxy::from_string(&options.no_proxy.join(","));
                 let proxy = Proxy::all(proxy).map_err(RegistryError::setup)?;
                 builder = builder.proxy(proxy.no_proxy(except));
@@ -241,7 +242,8 @@ impl Registries {
         };
         let mut exempt_names = options.proxies();
         if options.is_insecure(host) || certified || options.is_mirror(host) {
-            // `destinations::check` treats `localhost` as it treats a loopback address.
+            // Exempt `localhost` from the resolver's address check too, because
+            // `destinations::check` already checks that name like a loopback address.
             exempt_names.extend([name, "localhost"].map(str::to_owned));
         }
         let https = client(CheckedResolver { known: exempt_names.clone(), confined: None })?;

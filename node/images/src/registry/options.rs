@@ -92,7 +92,8 @@ impl RegistryOptions {
             })
     }
 
-    /// Whether `addresses` is not empty and entirely within insecure networks.
+    /// Whether `addresses` is not empty and every address is in a network that the `insecure`
+    /// option lists.
     pub(super) fn covers(&self, addresses: &[IpAddr]) -> bool {
         let is_covered = |address: &IpAddr| self.networks().any(|one| is_within(*address, one));
         !addresses.is_empty() && addresses.iter().all(is_covered)
@@ -102,12 +103,12 @@ impl RegistryOptions {
         self.insecure.iter().filter_map(|entry| parse_network(entry))
     }
 
-    /// Whether the host is insecure on all its ports.
+    /// Whether the `insecure` option lists `host` without a port, which covers all its ports.
     pub(super) fn lists_host(&self, host: &str) -> bool {
         self.insecure.iter().any(|entry| entry.eq_ignore_ascii_case(host))
     }
 
-    /// Whether an insecure entry names exactly this host and port.
+    /// Whether the `insecure` option lists exactly this host and port.
     pub(super) fn lists_port(&self, host: &str, port: u16) -> bool {
         let wanted = format!("{host}:{port}");
         self.insecure.iter().any(|entry| entry.eq_ignore_ascii_case(&wanted))

@@ -16,19 +16,21 @@ pub struct ImagePlatform {
     pub variant: String,
 }
 
-/// How well a list entry matches the guests. Smaller is better.
+/// How well the platform of a manifest list entry matches the guests' platform. Earlier variants
+/// are better matches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PlatformFit {
     /// Every guest supports this CPU variant.
     Sure,
-    /// The variant needs a newer CPU than some guests have.
+    /// The image's CPU variant needs a newer CPU than some guests have.
     Newer,
     /// The list entry names no platform, so the image's config determines the platform.
     Unsaid,
 }
 
 impl PlatformFit {
-    /// Returns `None` if the entry is for another platform.
+    /// Rates how well `platform` matches the guests' platform. Returns `None` if it names another
+    /// OS or architecture.
     pub fn of(platform: Option<&ImagePlatform>) -> Option<PlatformFit> {
         let Some(platform) = platform else { return Some(PlatformFit::Unsaid) };
         let is_amd64 = ["amd64", "x86_64", "x86-64"].contains(&platform.architecture.as_str());

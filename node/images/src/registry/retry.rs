@@ -7,7 +7,8 @@ use std::time::Duration;
 
 /// HTTP statuses that indicate a temporary failure.
 pub const BUSY: [u16; 6] = [408, 429, 500, 502, 503, 504];
-/// A longer `Retry-After`, as for an exhausted quota, is reported instead of waited for.
+/// Longest `Retry-After` delay that is waited for. With a longer delay, as for an exhausted quota,
+/// the request fails at once.
 pub const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
 const RETRIES_MAX: u32 = 4;
 const FIRST_DELAY: Duration = Duration::from_millis(500);

@@ -114,7 +114,8 @@ async fn registry_behind_proxy_is_verified_with_its_own_ca() {
     let proxy = Some(format!("http://{}", tunnel(registry_server.address.clone()).await));
     let certificates = directory.path().join("certificates");
     let options = RegistryOptions { proxy, certificates, ..RegistryOptions::default() };
-    // The registry's CA may be installed while the node is running.
+    // Create the client before the registry's CA certificate is installed, to test that it is
+    // picked up without a restart.
     let registries = Registries::new(options.clone());
     let enter = async || {
         let repository = named("registry.test:5000");
@@ -160,7 +161,8 @@ pub(super) async fn tunnel(target: String) -> String {
             client.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.unwrap();
             let mut server = TcpStream::connect(&target).await.unwrap();
             actix_rt::spawn(async move {
-                // A client that does not trust the server cuts the connection.
+                // Ignore errors: a client that does not trust the server's certificate cuts the
+                // connection.
                 let _ = tokio::io::copy_bidirectional(&mut client, &mut server).await;
             });
         }

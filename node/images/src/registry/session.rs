@@ -1,4 +1,5 @@
-//! Requests to one repository. A session remembers the working route and its authorisation.
+//! Requests to one registry repository. A session remembers which route (base URL of the registry
+//! or a mirror) works, and the `Authorization` header for it.
 
 use super::destinations::DestinationAccess;
 use super::timeouts::{self, UnsentBytes};
@@ -53,7 +54,7 @@ impl SessionPurpose {
 /// An authorised connection to one repository.
 pub struct RegistrySession {
     routes: Vec<RegistryRoute>,
-    /// Index of the first usable registry route.
+    /// Index of the first entry of `routes` that is still usable. Requests start with that route.
     route_index: AtomicUsize,
     repository: Repository,
     credentials: Credentials,
@@ -106,8 +107,8 @@ impl RegistrySession {
         limit: u32,
     ) -> Result<Vec<FoundRepository>, RegistryError> {
         let (count, credentials) = (limit.to_string(), &self.credentials);
-        // A registry that allows anonymous search sends no challenge, so send credentials up front:
-        // they may yield more results.
+        // Send credentials up front, because they may yield more results and a registry that allows
+        // anonymous search never sends an authentication challenge.
         let has_username =
             !credentials.username.is_empty() && credentials.identity_token.is_empty();
         let make = |client: &Client, base: &str| {
@@ -175,8 +176,8 @@ impl RegistrySession {
         }
     }
 
-    /// Tries each route in turn until a request succeeds. `sending` tracks the progress of a large
-    /// request body.
+    /// Tries each route (mirror or registry URL) in turn until a request succeeds. `sending` tracks
+    /// the progress of a large request body.
     pub(super) async fn send(
         &self,
         make: RequestFactory<'_>,
@@ -220,8 +221,8 @@ impl RegistrySession {
         let execute = async |authorization: Option<HeaderValue>| {
             let build = || {
                 let mut request = make(&route.transport.https, &route.base).build()?;
-                // Send credentials only to the registry's own origin. External storage is
-                // authorised by the URL alone.
+                // Send credentials only to the registry's own origin. A URL on external blob
+                // storage carries its own authorisation.
                 if let Some(authorization) =
                     authorization.as_ref().filter(|_| route.is_at(request.url()))
                 {
@@ -260,8 +261,8 @@ impl RegistrySession {
             registry: response.url(),
         };
         match token::authorize(&route.transport, response.headers(), &token_client).await {
-            // Some token services refuse all scopes if one is denied. The scopes after the first
-            // are needed only for cross-repository mounts.
+            // Retry with only the first token scope, because some token services refuse all scopes
+            // if one is denied. The other scopes are needed only for cross-repository blob mounts.
             Err(error) if error.is_rejection() && self.scopes.len() > 1 => {
                 let token_client = TokenClient { scopes: &self.scopes[..1], ..token_client };
                 token::authorize(&route.transport, response.headers(), &token_client).await
@@ -313,8 +314,8 @@ fn next_page(response: &Response) -> Option<String> {
     if !rest.contains("next") {
         return None;
     }
-    // A URL without a host has a path without a leading slash. Appending that to the base URL would
-    // change the registry's host name.
+    // Ignore a next-page URL without a host. Its path has no leading slash, so appending it to the
+    // base URL would change the registry's host name.
     let url = response.url().join(target).ok().filter(Url::has_host)?;
     let query = url.query().map(|query| format!("?{query}")).unwrap_or_default();
     Some(format!("{}{query}", url.path()))

@@ -23,23 +23,24 @@ pub struct Content {
     pub shown: Vec<String>,
     /// Credentials and query string of every token request.
     pub tokens: Vec<String>,
-    /// An object whose next download is cut off halfway.
+    /// Name of a blob or manifest whose next download is cut off halfway.
     pub fragile: Option<String>,
-    /// An object whose download stalls forever after the first half.
+    /// Name of a blob or manifest whose download stalls forever after the first half.
     pub stuck: Option<String>,
-    /// An HTTP method whose requests are redirected to the given URL. The key `token` replaces the
-    /// token realm instead.
+    /// An HTTP method, and the URL to which its requests are redirected. With `token` in place of a
+    /// method, the URL is advertised as the token service instead.
     pub astray: Option<(&'static str, String)>,
     /// Overrides the upload URL.
     pub upload: Option<String>,
-    /// Responses that replace the usual responses. The first match is used.
+    /// Scripted responses that replace the fake registry's usual responses. The first entry that
+    /// matches a request is used.
     pub scripted: Vec<Scripted>,
     /// The request line of every request, with ` +credentials` if it had `Authorization`.
     pub log: Vec<String>,
 }
 
 pub struct Scripted {
-    /// A substring of `METHOD path?query` to match.
+    /// The scripted response applies to requests whose `METHOD path?query` contains this text.
     pub request: String,
     pub times: usize,
     pub status: u16,
@@ -62,7 +63,8 @@ impl Played {
         let content: Arc<Mutex<Content>> = Arc::default();
         let data = web::Data::from(content.clone());
         let app = move || App::new().app_data(data.clone()).default_service(web::to(serve));
-        // With keep-alive, a connection would still be served for a moment after `stop`.
+        // Disable keep-alive, or open connections would still be served for a moment after the
+        // server's `stop`.
         let server = HttpServer::new(app).workers(1).keep_alive(KeepAlive::Disabled);
         let (_reserved, at) = berth_node_base::testing::reserved_port();
         let server = match tls {

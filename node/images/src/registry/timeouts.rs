@@ -23,7 +23,7 @@ impl UnsentBytes {
         UnsentBytes(watch::Sender::new(size))
     }
 
-    /// Resets the count for a new attempt.
+    /// Resets the number of unsent bytes to `size`, for a new attempt at the request.
     pub fn begin(&self, size: u64) {
         self.0.send_replace(size);
     }

@@ -11,11 +11,12 @@ use serde::Deserialize;
 
 /// The credentials and scope of a token request.
 pub struct TokenClient<'a> {
-    /// `None` for a mirror, which belongs to a third party.
+    /// The user's registry credentials. `None` for a mirror, because a third party must not receive
+    /// them.
     pub credentials: Option<&'a Credentials>,
     /// Scopes such as `repository:library/busybox:pull`.
     pub scopes: &'a [String],
-    /// URL of the request that received the challenge.
+    /// URL of the registry request whose response contained the authentication challenge.
     pub registry: &'a Url,
 }
 
@@ -65,7 +66,8 @@ fn parse_challenge(
     }
     let named = token_client.credentials.filter(|credentials| !credentials.username.is_empty());
     let credentials = named.ok_or(RegistryError::NoCredentials)?;
-    // Build a dummy request, so that the HTTP client encodes the header.
+    // Build a request that is never sent, only to have the HTTP client encode the Basic
+    // `Authorization` header.
     let request = client.get("http://localhost/");
     let request = basic(request, credentials).build().map_err(RegistryError::setup)?;
     let header = request.headers().get(AUTHORIZATION).cloned();

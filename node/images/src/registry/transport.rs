@@ -15,8 +15,8 @@ const REDIRECTS_MAX: usize = 10;
 #[derive(Clone)]
 pub struct Transport {
     pub https: Client,
-    /// Client for plain HTTP. It connects only to the hosts and networks that the options list,
-    /// regardless of DNS responses.
+    /// Client for plain HTTP. It connects only to the hosts and networks that the registry options
+    /// allow, whatever addresses DNS returns.
     pub http: Client,
     pub options: Arc<RegistryOptions>,
 }

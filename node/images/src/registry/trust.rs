@@ -77,8 +77,9 @@ impl CertificatePolicy for Trusted {
         now: UnixTime,
     ) -> Result<(), rustls::Error> {
         let parsed = ParsedCertificate::try_from(end_entity)?;
-        // As in Go, a certificate that is itself trusted needs no chain. webpki would reject the
-        // `CA:TRUE` that `openssl req -x509` sets on a self-signed certificate.
+        // As in Go's TLS, a server certificate that is itself in the trust store needs no chain
+        // verification. That verification (webpki) would reject the `CA:TRUE` that `openssl req
+        // -x509` sets on a self-signed certificate.
         if self.certificates.iter().any(|one| one[..] == end_entity[..]) {
             check_validity_and_purpose(end_entity, now)?;
         } else {
@@ -150,8 +151,8 @@ fn client_certificate(
     })?;
     let key = provider.key_provider.load_private_key(key).map_err(|error| unusable(path, error))?;
     let client = CertifiedKey::new(chain, key);
-    // Fail only on `KeyMismatch`. Any other error means that rustls cannot compare the keys, as
-    // with X.509 version 1.
+    // Fail only on `KeyMismatch`. Any other error means that rustls cannot compare the private key
+    // with the certificate, as for an X.509 version 1 certificate.
     if client.keys_match() == Err(InconsistentKeys::KeyMismatch.into()) {
         return Err(unusable(path, format!("{} is not its key", key_path.display())));
     }

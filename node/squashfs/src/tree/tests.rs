@@ -190,7 +190,8 @@ enum LayerEntry {
     Opaque(String),
 }
 
-/// A simple model that applies a layer's whiteouts first, and then its other entries in order.
+/// A simple reference model of layer merging. It applies a layer's whiteouts first, and then its
+/// other entries in order.
 #[derive(Default)]
 struct Model(BTreeMap<String, bool>);
 
@@ -274,7 +275,8 @@ proptest::proptest! {
                 let source = InodeSource { layer, ordinal: ordinal as u64 };
                 match tree.lay(to_tar_entry(layer_entry), source) {
                     Ok(()) => {}
-                    // No tool writes a path below a file, and the model does not detect that case.
+                    // Skip generated layers that put a path below a file: no real tool writes them,
+                    // and the reference model does not detect them.
                     Err(TreeError::BelowFile(_)) => return Ok(()),
                     Err(error) => panic!("{error}"),
                 }

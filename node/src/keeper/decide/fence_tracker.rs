@@ -11,8 +11,8 @@ use berth_model::availability::witness::Fence;
 use berth_node_base::clock::Millis;
 use std::collections::BTreeMap;
 
-/// How long an applied fence is retained, so that witnesses can observe it and it still covers
-/// orders in flight.
+/// How long a fence is retained after its runs have stopped. This lets witnesses see that it was
+/// applied, and still blocks start orders for those runs that are in flight.
 const RETENTION: Millis = 600_000;
 
 /// The fences known to the keeper.
@@ -25,7 +25,7 @@ pub(super) struct FenceTracker {
 #[derive(Clone, Debug)]
 struct TrackedFence {
     since: Millis,
-    /// The end of each fenced run's grace period.
+    /// For each run that the fence lists, the time at which its grace period for stopping ends.
     runs: BTreeMap<RunId, Millis>,
     stage: FenceStage,
 }
@@ -39,7 +39,8 @@ enum FenceStage {
 }
 
 impl FenceTracker {
-    /// Records a fence. Its runs get no grace period if the lease had `lapsed`.
+    /// Records a fence read from a datastore. If the keeper's lease there had `lapsed`, the fenced
+    /// runs get no grace period to stop.
     pub fn learn(&mut self, fence: &Fence, lapsed: bool, now: Millis) {
         let new = || TrackedFence { since: now, runs: BTreeMap::new(), stage: FenceStage::Open };
         let known = self.fences.entry(fence.number).or_insert_with(new);
@@ -53,12 +54,13 @@ impl FenceTracker {
         }
     }
 
-    /// Drops the fences that are applied and absent from every datastore.
+    /// Forgets each fence that has been applied and whose file no longer `exists` on any datastore.
     pub fn retain(&mut self, exists: impl Fn(FenceNumber) -> bool) {
         self.fences.retain(|number, known| known.stage == FenceStage::Open || exists(*number));
     }
 
-    /// Returns the fences that are newly applied.
+    /// Marks a fence as applied if `survey` shows that none of its runs has or can get a process.
+    /// Returns the fences that this call marked.
     pub fn confirm(&mut self, survey: &RunSurvey, now: Millis) -> Vec<FenceNumber> {
         let mut applied = Vec::new();
         for (number, known) in &mut self.fences {
@@ -71,8 +73,8 @@ impl FenceTracker {
                         applied.push(*number);
                     }
                 }
-                // Keep the fence while a listed run still has a directory, because the node may
-                // still try to launch that run.
+                // A fence becomes obsolete only when none of its runs has a run directory left,
+                // because the node may still try to launch such a run.
                 FenceStage::Applied { since }
                     if now >= since + RETENTION && named.next().is_none() =>
                 {

@@ -22,7 +22,8 @@ pub enum NodeState {
     Silent,
 }
 
-/// The current health of the leases and the node.
+/// The current health of this host's datastore leases and of its node process, as the keeper sees
+/// it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeeperHealth {
     pub leases: BTreeMap<String, LeaseState>,

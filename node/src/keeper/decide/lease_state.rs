@@ -11,11 +11,12 @@ use berth_model::availability::FenceNumber;
 use berth_model::availability::witness::Fence;
 use berth_node_base::clock::Millis;
 
-/// Interval between renewals, capped at a fifth of the lease duration.
+/// Interval between renewals of a datastore lease, capped at a fifth of the lease duration.
 const PERIOD: Millis = 1_000;
 /// Delay before retrying a failed renewal.
 const RETRY: Millis = 250;
-/// A run is frozen this long before its lease expires. Capped at two fifths of the lease duration.
+/// An exactly-one run is frozen this long before the lease on one of its datastores expires. Capped
+/// at two fifths of the lease duration.
 const MARGIN: Millis = 2_000;
 
 /// The keeper's view of its own lease on one datastore.
@@ -26,7 +27,8 @@ pub(super) struct OwnLeaseState {
     last: Option<RenewalAttempt>,
     /// Start time of the last successful renewal.
     renewed: Option<Millis>,
-    /// Time from which the keeper treats the lease as invalid.
+    /// Time from which the keeper treats the lease as invalid: a safety margin before the lease
+    /// expires.
     lapses: Millis,
     /// Earliest time at which a witness could see the lease expire.
     ends: Millis,
@@ -34,7 +36,7 @@ pub(super) struct OwnLeaseState {
     fences: Vec<FenceNumber>,
 }
 
-/// A renewal in progress.
+/// The latest attempt to renew the lease, in progress or finished.
 #[derive(Clone, Debug)]
 struct RenewalAttempt {
     renewal: Renewal,

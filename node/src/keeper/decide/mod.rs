@@ -41,12 +41,13 @@ const KILL_TIMEOUT: Millis = 30_000;
 /// How long a stopping keeper waits for a lease renewal that would thaw a run, and for a killed run
 /// to exit.
 const SHUTDOWN_TIMEOUT: Millis = 2_000;
-/// How long the node gets to stop a fenced at-least-one run before the keeper kills it. The run may
-/// have overlapped with its successor, and the cell records the overlap only if the node ends the
-/// run. The keeper cannot rule out an overlap: the cell may have restarted the run after a timeout,
-/// before the fence reached any datastore.
+/// How long the keeper lets the node stop a fenced at-least-one run before killing the run itself.
+/// The node goes first because only then does the cell record that the run may have overlapped with
+/// its replacement. An overlap is possible because the cell may have started the replacement after
+/// a timeout, before the fence reached any datastore.
 const NODE_TIMEOUT: Millis = 1_500;
-/// Maximum age of a trusted survey. An older survey may miss runs.
+/// Maximum age at which a survey (a scan of this host's runs) is still trusted. An older survey may
+/// miss new runs.
 const SURVEY_AGE_MAX: Millis = 2_000;
 
 /// The keeper's configuration for its decisions.
@@ -65,10 +66,10 @@ pub struct RunId {
     pub epoch: Epoch,
 }
 
-/// A survey of all runs on the host.
+/// The result of one scan for all runs on the host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RunSurvey {
-    /// Start time of the survey. No observation in it is older.
+    /// Time at which the scan for runs started. None of its observations is older.
     pub began: Millis,
     pub runs: Vec<SurveyedRun>,
 }
@@ -86,9 +87,10 @@ pub struct SurveyedRun {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Activity {
-    /// The run has no process, and cannot get one without passing the fence check.
+    /// The run has no hypervisor process, and cannot launch one without first passing the node's
+    /// check for fences.
     Absent,
-    /// The run has no process yet, but may get one at any moment.
+    /// The run has no hypervisor process yet, but the node may launch one at any moment.
     Launching,
     Executing,
     /// All threads of the run's process are stopped.
@@ -102,9 +104,9 @@ pub struct Renewal {
     pub datastore: usize,
     /// Lease duration. `None` withdraws the lease, so that no witness can see it expire.
     pub lease_ms: Option<Millis>,
-    /// The host's own view of its connectivity.
+    /// The host's own assessment of its network connectivity, which is written into the lease.
     pub standing: HostConnectivity,
-    /// Applied fences, newest first.
+    /// The fences whose runs this host has stopped, newest first. They are written into the lease.
     pub obeyed: Vec<FenceNumber>,
     /// Fences that are obsolete and should be deleted from the datastore.
     pub spent: Vec<FenceNumber>,
@@ -135,7 +137,7 @@ pub struct KeeperDecision {
     pub steps: Vec<(RunId, KeeperStep)>,
     /// Runs that the node should stop, each with its remaining grace period.
     pub stops: Vec<FencedRun>,
-    /// The fences that are newly applied.
+    /// The fences whose runs were confirmed as stopped in this decision round.
     pub obeyed: Vec<FenceNumber>,
     /// Deadline at which a watchdog should reset the host, unless a later decision extends it. The
     /// watchdog is not fed once the deadline has passed.
@@ -150,8 +152,8 @@ pub struct Keeper {
     started_at: Millis,
     lease_states: Vec<OwnLeaseState>,
     fence_tracker: FenceTracker,
-    /// The node's last reported connectivity and the time of that report. The time is initially the
-    /// keeper's start time.
+    /// The host connectivity that the node last reported, and the time of that heartbeat. Before
+    /// the first heartbeat, the time is the keeper's start time.
     node: (HostConnectivity, Millis),
     /// The action last taken on each run: frozen, left for the node to stop, or killed. `None`
     /// before the first survey of the runs.
@@ -216,8 +218,8 @@ impl Keeper {
     /// `None` if the write or the read failed.
     pub fn renewed(&mut self, datastore: usize, fences: Option<&[Fence]>, now: Millis) {
         let Some(lease_state) = self.lease_states.get_mut(datastore) else { return };
-        // Treat any invalid lease as lapsed: a witness may have seen it expire, even if no keeper
-        // was running then to freeze the runs.
+        // Treat the lease as lapsed whenever it was invalid before this renewal: a witness may have
+        // seen it expire, even if no keeper was running then to freeze the runs.
         let lapsed = !lease_state.is_valid(now);
         lease_state.end(fences);
         for fence in fences.unwrap_or_default() {
@@ -235,8 +237,8 @@ impl Keeper {
         self.stopping_since.get_or_insert(now);
     }
 
-    /// Decides the actions for one round. `survey` is the latest survey, and may be unchanged since
-    /// the last call.
+    /// Decides which runs to freeze, thaw or kill in this round. `survey` is the latest scan of the
+    /// host's runs, and may be unchanged since the last call.
     pub fn decide(&mut self, survey: &RunSurvey, now: Millis) -> KeeperDecision {
         let mut decision = KeeperDecision {
             obeyed: self.fence_tracker.confirm(survey, now),
@@ -248,7 +250,8 @@ impl Keeper {
             let held = self.lease_states.iter().filter(|lease_state| lease_state.was_renewed());
             decision.reset_at = held.map(OwnLeaseState::ends).fold(decision.reset_at, Millis::min);
         }
-        // A previous keeper may have frozen any exactly-one run.
+        // In the first round, assume that every exactly-one run is frozen, because a previous
+        // keeper process may have frozen it.
         let before = self.restraints.take().unwrap_or_else(|| {
             let inherited = survey.runs.iter().filter(|run| run.promise == Promise::ExactlyOne);
             inherited.map(|run| (run.id, RunRestraint::Frozen { since: now })).collect()
@@ -282,7 +285,8 @@ impl Keeper {
         if silent { NodeState::Silent } else { NodeState::Alive }
     }
 
-    /// Adds the actions for one run to `decision`, and returns the run's new restraint.
+    /// Adds the actions for one run to `decision`. Returns the run's new state (frozen, left for
+    /// the node to stop, or killed), or `None` if none of these applies.
     fn decide_run(
         &self,
         run: &SurveyedRun,

@@ -1,4 +1,5 @@
-//! Scenario tests of the keeper's decisions. `stalls` checks the decisions against a witness.
+//! Scenario tests of the keeper's decisions. The module `stalls` simulates the keeper together with
+//! a witness.
 
 mod stalls;
 
@@ -32,8 +33,8 @@ impl Host {
         host
     }
 
-    /// Completes any pending renewal on the first datastore. The second datastore responds only at
-    /// time 0.
+    /// Completes any pending lease renewal on the first datastore, which reports `fences`. Renewals
+    /// on the second datastore complete only at time 0.
     fn renew(&mut self, now: Millis, fences: &[Fence]) -> Option<Renewal> {
         let renewals = self.keeper.renewals(now);
         self.keeper.renewed(0, Some(fences), now);
@@ -154,7 +155,8 @@ fn fence_grace_period_ends_early_when_lease_expires() {
     host.renew(1_000, &[fence(60)]);
     host.check(8_999, None);
     host.check(9_000, Some(KeeperStep::Kill));
-    // After a stall, the keeper processes the renewal before it notices that the lease had expired.
+    // The fence also gets no grace period if the keeper was stalled past the lease's expiry, and
+    // reads the fence before noticing that expiry.
     let mut host = Host::new(Promise::ExactlyOne);
     host.renew(30_000, &[fence(60)]);
     host.check(30_000, Some(KeeperStep::Kill));

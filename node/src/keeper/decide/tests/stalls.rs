@@ -13,8 +13,8 @@ const TICK: Millis = 100;
 #[derive(Clone, Copy, Debug)]
 struct Phase {
     ticks: u64,
-    /// Renewal steps completed per tick. The steps are: write the lease, read the fences, return
-    /// the result.
+    /// Number of steps of a lease renewal that the keeper completes per tick. The steps are: write
+    /// the lease, read the fences, return the result.
     keeper_io: u8,
     /// Witness steps completed per tick. The steps are: write the fence, read the lease, return the
     /// result.
@@ -28,8 +28,8 @@ struct Phase {
     lease_ms: Millis,
     restarts: bool,
     leaves: bool,
-    /// The keeper is not scheduled. This fault and `ignores_signals` apply only on a host with a
-    /// watchdog.
+    /// The keeper process gets no CPU time. This fault and `ignores_signals` are simulated only on
+    /// a host with a watchdog.
     stalled: bool,
     ignores_signals: bool,
 }
@@ -158,8 +158,8 @@ impl World {
         if let Some(at) = self.reset_at.as_mut().filter(|_| decision.reset_at > self.now) {
             *at = decision.reset_at;
         }
-        // An exiting keeper disarms the watchdog. A kill signal that it has sent eventually takes
-        // effect.
+        // An exiting keeper disarms the watchdog. Delay that exit while the run ignores signals,
+        // because a real SIGKILL eventually takes effect.
         if decision.over && !ignores_signals {
             assert_ne!(self.activity, Activity::Frozen, "the run was left frozen");
             (self.keeper, self.reset_at) = (None, None);
