@@ -30,8 +30,8 @@ pub fn grouped(command: Command) -> Command {
     let width = names.map(|name| name.len()).max().unwrap_or_default();
     let mut list = String::new();
     for (title, names) in GROUPS {
-        // Separate groups by a line with a space instead of an empty line, because scripts read the
-        // command list as one paragraph.
+        // Separate the groups of subcommands by a line that holds one space, because scripts that
+        // parse the help take an empty line as the end of the command list.
         let _ = writeln!(list, " \n {title}");
         // A subcommand may have no description: in a build without benchmarks, `simulate` is only
         // an alias.

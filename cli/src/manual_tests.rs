@@ -15,7 +15,8 @@ const INTRODUCTION: &str = "\
 Every subcommand of `berth`. The sections after the table explain the syntax that they share.
 ";
 
-/// A shared flag must not have the same name as a subcommand's own flag.
+/// Among other mistakes, catches a flag shared by several subcommands that has the same name as one
+/// subcommand's own flag.
 #[test]
 fn clap_command_definitions_are_consistent() {
     Arguments::command().debug_assert();
@@ -30,7 +31,8 @@ fn cli_reference_is_current() {
         let links: Vec<_> = names.iter().map(|name| format!("[{name}](#berth-{name})")).collect();
         writeln!(page, "| {title} | {} |", links.join(", ")).unwrap();
     }
-    // The connection options, which all API subcommands share, are listed only once.
+    // All subcommands that call the API share the connection options, so the reference page lists
+    // these options once instead of under each subcommand.
     let api = <crate::verbs::connection::Connection as clap::Args>::augment_args(Command::new(""));
     let api: Vec<_> = api.get_arguments().map(Arg::get_id).collect();
     let get = root.find_subcommand("get").unwrap();

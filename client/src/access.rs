@@ -33,8 +33,8 @@ impl Security<'_> {
     }
 }
 
-/// Returns a TLS configuration with no trusted roots. `reqwest` needs a configuration even for
-/// plain HTTP.
+/// Returns a TLS configuration with no trusted root certificates, for a client that uses only plain
+/// HTTP. `reqwest` needs a TLS configuration even then.
 fn config_without_roots() -> Result<rustls::ClientConfig, rustls::Error> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     Ok(rustls::ClientConfig::builder_with_provider(provider)

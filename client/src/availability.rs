@@ -1,4 +1,5 @@
-//! API calls for availability policies and incidents.
+//! API calls for HA: the availability policies of clusters, and incidents (the records of host
+//! failures).
 
 use crate::options::{ListQuery, WriteOptions, segment};
 use crate::view::{AvailabilityPatch, AvailabilityView, IncidentView, ListView};
@@ -52,8 +53,9 @@ impl Client {
         self.object(&format!("/v1/incidents/{number}")).await
     }
 
-    /// Confirms that an unresponsive host is powered off. If the host is still running, two
-    /// container VMs may write to the same volume.
+    /// Asserts, as an operator, that an unresponsive host is powered off, so that its container VMs
+    /// may restart on other hosts. If the host is in fact running, two container VMs may write to
+    /// the same volume.
     pub async fn fence_host(
         &self,
         host: &str,

@@ -9,8 +9,9 @@ use std::time::Duration;
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 
 impl Client {
-    /// Streams a backup of the cell in chunks. An error ends the stream. With `stale`, accepts the
-    /// replica's possibly stale state, even without a leader.
+    /// Streams a backup of the cell in chunks. An error ends the stream. With `stale`, the backup
+    /// is taken from the queried replica's possibly outdated state, which works even if the cell
+    /// has no leader.
     pub async fn backup(
         &self,
         stale: bool,

@@ -89,7 +89,8 @@ impl Client {
         self.write(Method::PATCH, &path, options, Some(request)).await
     }
 
-    /// Makes a restored cell stop waiting for this host to report its VMs.
+    /// Makes a cell that was restored from a backup stop waiting for this host to report its
+    /// running VMs.
     pub async fn give_up_host(
         &self,
         host: &str,
@@ -99,7 +100,8 @@ impl Client {
         self.write(Method::POST, &path, options, None::<&()>).await
     }
 
-    /// Deletes a host, which must be unresponsive and have nothing placed on it.
+    /// Deletes a host from the cell. The host must be unresponsive and have no container VMs or
+    /// reservations.
     pub async fn delete_host(&self, host: &str, options: &WriteOptions) -> Result<(), ClientError> {
         self.delete(&format!("/v1/hosts/{}", segment(host)), options).await
     }
@@ -126,8 +128,8 @@ impl Client {
         self.write(Method::PATCH, &path, options, Some(request)).await
     }
 
-    /// Removes a datastore from the cell. No host may reach the datastore, and nothing may be
-    /// placed on it.
+    /// Removes a datastore from the cell. The datastore must already be unreachable from every
+    /// host, and nothing may be placed on it.
     pub async fn forget_datastore(
         &self,
         datastore: &str,
@@ -209,7 +211,8 @@ impl Client {
         self.get("/v1/images", &query.query()).await
     }
 
-    /// Fetches an image by reference, id or id prefix, as resolved in the `system` endpoint.
+    /// Fetches an image by reference, id or id prefix. The name is looked up among the images of
+    /// the endpoint named `system`.
     pub async fn image(&self, image: &str) -> Result<ImageView, ClientError> {
         self.object(&format!("/v1/images/{}", segment(image))).await
     }
@@ -264,7 +267,7 @@ impl Client {
         self.write(Method::POST, &path, options, Some(request)).await
     }
 
-    /// Removes a container VM's pins to a host and a datastore.
+    /// Removes the constraints that pin a container VM to one host and one datastore.
     pub async fn unpin_container_vm(
         &self,
         container: &str,
@@ -313,7 +316,8 @@ impl Client {
         self.get("/v1/revocations", &[]).await
     }
 
-    /// Revokes a subject's certificates in every process of the cell.
+    /// Revokes the certificates of one subject, such as a node or a client. Every process of the
+    /// cell then rejects these certificates.
     pub async fn revoke_certificates(
         &self,
         request: &RevocationRequest,
@@ -332,7 +336,8 @@ impl Client {
         self.post_once("/v1/join", request).await
     }
 
-    /// Requests a certificate for a key, or renews the certificate that this client presents.
+    /// Requests a certificate for a signing request's key, or renews the client certificate that
+    /// this client presents.
     pub async fn issue_certificate(
         &self,
         request: &CertificateRequest,

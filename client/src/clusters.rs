@@ -1,4 +1,5 @@
-//! Operations that span clusters: migration, drain, failover targets and explanations.
+//! API calls that involve several clusters: migrating between clusters, draining a cluster, setting
+//! the clusters that VMs fail over to, and explaining which cluster a VM is placed in.
 
 use crate::options::{WriteOptions, segment};
 use crate::view::{
@@ -33,7 +34,8 @@ impl Client {
         self.get(&format!("/v1/clusters/{}/drain", segment(cluster)), &[]).await
     }
 
-    /// Lists the stored objects that only this cluster can reach.
+    /// Lists the objects, such as volumes, that are stored on datastores that only this cluster can
+    /// reach.
     pub async fn stranded_in_cluster(&self, cluster: &str) -> Result<StrandedView, ClientError> {
         self.get(&format!("/v1/clusters/{}/stranded", segment(cluster)), &[]).await
     }

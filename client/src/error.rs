@@ -115,8 +115,9 @@ impl ClientError {
         is_outcome_unknown || self.problem().is_some_and(|problem| problem.code == "unconfirmed")
     }
 
-    /// Ranks the errors from several schedulers; the highest is reported. An error with an unknown
-    /// outcome ranks first, then a problem document, then all other errors.
+    /// Returns this error's priority. If several schedulers fail a request, the error with the
+    /// highest priority is reported: first an error after which the request may have taken effect,
+    /// then an API problem document, then any other error.
     pub(crate) fn report_priority(&self) -> u8 {
         if self.may_have_taken_effect() { 2 } else { u8::from(self.problem().is_some()) }
     }
@@ -126,7 +127,8 @@ impl ClientError {
 fn refusal(error: &reqwest::Error) -> Option<rustls::Error> {
     let mut cause = error.source();
     while let Some(error) = cause {
-        // `io::Error::source` skips the wrapped error, so use `get_ref`.
+        // The rustls error is wrapped in an `io::Error`, whose `source` skips the wrapped error
+        // itself, so use `get_ref`.
         let inner = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
         let alert = inner.and_then(|inner| inner.downcast_ref::<rustls::Error>());
         if let Some(refusal @ rustls::Error::AlertReceived(alert)) = alert {

@@ -1,8 +1,9 @@
 //! The event stream, which resumes automatically after an interruption.
 //!
-//! Every revision after the starting revision is delivered once and in order, across any number of
-//! interruptions and schedulers. An expired revision ends the stream with the API's problem
-//! document. The API does the filtering.
+//! Events are grouped by revision, a position in the cell's history. Every revision after the
+//! starting revision is delivered once and in order, across any number of interruptions and
+//! schedulers. If the scheduler has already discarded the next revision, the stream ends with the
+//! API's problem document. Events are filtered by the scheduler, not by the client.
 
 use crate::response::EventMeter;
 use crate::view::{EventPageView, ProblemView, RevisionView};
@@ -48,10 +49,12 @@ const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
 impl Client {
-    /// Returns the newest revision, the starting point for a stream of future events.
+    /// Returns the cell's newest revision (position in its history), from which a stream of future
+    /// events can start.
     pub async fn newest(&self) -> Result<OpaqueRevision, ClientError> {
         match self.cell().await {
-            // Tenants may not read `/v1/cell`, so get the revision from the events instead.
+            // Tenants may not read `/v1/cell`, so take the cell's newest revision from a page of
+            // events instead.
             Err(error) if error.problem().is_some_and(|problem| problem.status == 403) => {
                 Ok(self.newest_events(None, 1).await?.after)
             }
@@ -72,9 +75,9 @@ impl Client {
         self.get("/v1/events", &query.query()).await
     }
 
-    /// Streams every revision after `after`, or all future revisions if `after` is `None`. Resumes
-    /// without gaps after a disconnect, on any scheduler. An error ends the stream, for example if
-    /// the requested revision has expired or never existed.
+    /// Streams the events of every cell revision after `after`, or of all future revisions if
+    /// `after` is `None`. Resumes without gaps after a disconnect, on any scheduler. An error ends
+    /// the stream, for example if `after` is too old to be retained or never existed.
     pub fn follow(
         &self,
         after: Option<OpaqueRevision>,
@@ -104,7 +107,8 @@ struct Reader {
     client: Client,
     query: EventsQuery,
     messages: Option<Messages>,
-    /// Number of consecutive failed attempts, which sets the backoff.
+    /// Number of consecutive failed attempts to read the event stream, which determines the delay
+    /// before reconnecting.
     failed_attempts: u32,
 }
 
@@ -133,14 +137,16 @@ impl Reader {
         }
     }
 
-    /// Reads the next revision, opening a new connection if necessary.
+    /// Reads the events of the next cell revision from the stream, opening a new connection if
+    /// necessary.
     async fn step(&mut self) -> Result<RevisionView, ClientError> {
         let messages = match &mut self.messages {
             Some(messages) => messages,
             None => {
                 if self.query.after.is_none() {
-                    // Record the starting revision before connecting, so that a disconnect before
-                    // the first message leaves no gap.
+                    // Fix the revision at which the stream starts before connecting. If the
+                    // connection drops before the first message, the next connection then starts at
+                    // the same revision and misses no event.
                     self.query.after = Some(self.client.newest().await?);
                 }
                 let opened = self.client.stream(&self.query).await?;
@@ -158,7 +164,8 @@ impl Reader {
             if let Some(revision) = parse_event(&event)? {
                 return Ok(revision);
             }
-            // A heartbeat advances the resume position past revisions that had no matching events.
+            // A heartbeat's id is the cell revision that the stream has reached. Store it, so that
+            // a reconnect skips the revisions that had no matching events.
             if event.event == "heartbeat" && !event.id.is_empty() {
                 self.query.after = Some(OpaqueRevision(event.id));
             }
@@ -166,8 +173,8 @@ impl Reader {
     }
 }
 
-/// Parses a server-sent event. Returns `None` for other event types, such as heartbeats or types
-/// added by a later version.
+/// Parses a server-sent event that carries the events of one cell revision. Returns `None` for
+/// event types without a revision, such as heartbeats or types added by a later version.
 fn parse_event(event: &Event) -> Result<Option<RevisionView>, ClientError> {
     match event.event.as_str() {
         "revision" => serde_json::from_str(&event.data).map(Some).map_err(ClientError::Content),
@@ -188,7 +195,8 @@ impl Client {
                 request.query(&query).header("accept", "text/event-stream").timeout(STREAM_TIMEOUT)
             })
             .await?;
-        // Any received bytes reset the idle timeout, whatever their content.
+        // Apply the idle timeout to raw response chunks instead of parsed events, so that any
+        // received bytes reset it.
         let initial_state = (response, EventMeter::default());
         let bytes = stream::unfold(initial_state, |(mut response, mut meter)| async move {
             let piece = match tokio::time::timeout(STREAM_IDLE_TIMEOUT, response.chunk()).await {
@@ -212,7 +220,8 @@ fn parse_events<B: AsRef<[u8]>, E>(
     let mut is_past_bom = false;
     let mut strip_bom = move |chunk: B| {
         let chunk = chunk.as_ref();
-        // Strip bytewise, since the BOM may span chunks. No meaningful line starts with a BOM byte.
+        // Strip the byte order mark (BOM) byte by byte, because it may span chunks. This cannot
+        // remove real data: no field of a server-sent event starts with one of the BOM's bytes.
         let is_bom_byte = |byte: &&u8| !is_past_bom && BOM.contains(byte);
         let bom_length = chunk.iter().take_while(is_bom_byte).count();
         is_past_bom |= bom_length < chunk.len();
@@ -280,7 +289,8 @@ data: "code": "gone", "request_id": "1"}
                 messages.next().now_or_never().expect("the whole input is available")
             {
                 match parse_event(&event.map_err(|error| error.to_string())?) {
-                    // A problem document is a valid end of a stream.
+                    // A scheduler may end the event stream with an API error (a problem document),
+                    // so this is not a parse failure.
                     Ok(_) | Err(ClientError::Problem(_)) => {}
                     Err(error) => {
                         return Err(error.source().map_or(String::new(), |e| e.to_string()));

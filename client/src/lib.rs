@@ -51,12 +51,12 @@ use std::time::Duration;
 /// Timeout for connecting to a scheduler, after which the client tries the next scheduler.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long idle connections are pooled. Shorter than the schedulers' 5 s idle timeout, because a
-/// request that races with the close is lost.
+/// request is lost if it is sent just as the scheduler closes the connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for a whole request. Allows for writes with `wait`, which take as long as a VM start.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(330);
-/// Timeout for the response headers of a read. Allows for a backup request, which first queues and
-/// waits for a leader.
+/// Timeout for the response headers of a `GET`. Long enough for a backup download, which the
+/// scheduler first queues and then delays until the cell has a leader.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A client of the `/v1` API. Cheap to clone.
@@ -216,8 +216,8 @@ impl Client {
         read(self.send(kind, path, |request| request.json(body)).await?).await
     }
 
-    /// Sends a `POST` whose response cannot be replayed, such as a new secret. It is retried only
-    /// if it certainly had no effect.
+    /// Sends a `POST` whose response the scheduler cannot replay on a retry, such as a response
+    /// with a new token's secret. The request is retried only if it certainly had no effect.
     async fn post_once<B: Serialize + ?Sized, T: DeserializeOwned>(
         &self,
         path: &str,

@@ -42,8 +42,8 @@ impl Client {
         self.write(Method::POST, &path, options, Some(request)).await
     }
 
-    /// Cancels a container VM's migration. A migration that its hosts have already committed still
-    /// completes.
+    /// Cancels a container VM's migration. If the source and destination hosts have already
+    /// committed to the move, the migration still completes.
     pub async fn cancel_migration(
         &self,
         container: &str,
@@ -59,7 +59,8 @@ impl Client {
         self.object(&format!("/v1/hosts/{}/drain", segment(host))).await
     }
 
-    /// Lists the stored objects that only this host can reach.
+    /// Lists the objects, such as volumes, that are stored on datastores that only this host can
+    /// reach.
     pub async fn stranded_on_host(&self, host: &str) -> Result<StrandedView, ClientError> {
         self.get(&format!("/v1/hosts/{}/stranded", segment(host)), &[]).await
     }

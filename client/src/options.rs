@@ -71,7 +71,8 @@ pub struct ListQuery {
     /// JSON fields to return, as dotted paths, or all fields if empty. The typed views require most
     /// fields, so this suits callers that parse the JSON themselves.
     pub fields: Vec<String>,
-    /// Includes each rule's violations. Applies only to rules.
+    /// Includes each placement rule's current violations in the response. Applies only when listing
+    /// rules.
     pub status: bool,
     /// Maximum number of objects per page, 1 to 1,000.
     pub limit: Option<u32>,

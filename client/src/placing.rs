@@ -9,8 +9,8 @@ use crate::{Client, ClientError};
 use reqwest::Method;
 
 impl Client {
-    /// Computes the placement of a single request, a batch or a gang, and reserves it if
-    /// `request.reserve` is set.
+    /// Chooses hosts for a single placement request, a batch (decided independently) or a gang (all
+    /// or nothing). Also reserves the capacity if `request.reserve` is set.
     pub async fn place(
         &self,
         request: &PlacementRequest,
@@ -19,7 +19,8 @@ impl Client {
         self.write(Method::POST, "/v1/placements", options, Some(request)).await
     }
 
-    /// Reserves capacity for one item, for `hold_seconds` or until it is released.
+    /// Reserves host capacity for one future container VM, for `hold_seconds` or until the
+    /// reservation is released.
     pub async fn reserve(
         &self,
         item: PlacementItem,
@@ -35,7 +36,8 @@ impl Client {
         self.place(&request, options).await
     }
 
-    /// Reserves capacity for several items, deciding each independently.
+    /// Reserves host capacity for several future container VMs. Each reservation succeeds or fails
+    /// independently.
     pub async fn reserve_batch(
         &self,
         items: Vec<PlacementItem>,
@@ -51,7 +53,7 @@ impl Client {
         self.place(&request, options).await
     }
 
-    /// Reserves capacity for all of the items or for none.
+    /// Reserves host capacity for several future container VMs, either for all of them or for none.
     pub async fn reserve_gang(
         &self,
         items: Vec<PlacementItem>,

@@ -1,5 +1,5 @@
-//! API calls for the cell's replicas. Each call may be repeated until the requested change is
-//! complete.
+//! API calls that list and change the cell's scheduler replicas. The calls are idempotent, so a
+//! caller may repeat one until the membership change is complete.
 
 use crate::options::WriteOptions;
 use crate::view::{ReplicaRequest, ReplicasView};

@@ -36,7 +36,8 @@ impl Server {
                     }
                 }
                 requests.lock().unwrap().push(String::from_utf8(request).unwrap());
-                // The client may have disconnected, which does not matter here.
+                // Ignore write errors: the client may have disconnected, and the mock server has
+                // already recorded the request.
                 let _ = stream.write_all(response.as_bytes()).await;
             }
         });
@@ -158,8 +159,8 @@ async fn client_closes_idle_connection() {
             assert_ne!(stream.read_buf(&mut request).await.unwrap(), 0);
         }
         stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
-        // The timeout is shorter than the 90 s after which reqwest would close an idle connection
-        // by default.
+        // Wait for the client to close the idle connection. Allow less than reqwest's default of 90
+        // s, so that the test fails if the client's own idle timeout is not applied.
         tokio::time::timeout(Duration::from_secs(60), stream.read_buf(&mut request)).await
     };
     let (deleted, read) = tokio::join!(client.delete_cluster("edge", &WriteOptions::NONE), serve);

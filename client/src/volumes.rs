@@ -29,7 +29,7 @@ impl Client {
         self.write(Method::PATCH, &path, options, Some(request)).await
     }
 
-    /// Removes a volume from the cell and keeps its files.
+    /// Removes a volume from the cell's state, but leaves the volume's files on their storage.
     pub async fn forget_volume(
         &self,
         volume: &str,

@@ -8,12 +8,14 @@ use prometheus::{
     HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
 };
 
-/// Values of the label `api`.
+/// Values of the label `api`, which names the HTTP API that served a request: `docker`, or
+/// `placement` for `/v1`.
 pub const DOCKER: &str = "docker";
 pub const PLACEMENT: &str = "placement";
 /// Value of the `route` label for a request that matches no route.
 pub const NO_ROUTE: &str = "none";
-/// Values of the `kind` label for streams to nodes.
+/// Values of the `kind` label of the metrics of a scheduler's streams to nodes: the operation that
+/// a stream carries.
 pub const STREAM_KINDS: [&str; 20] = [
     "attach", "logs", "load", "signal", "resize", "stats", "exec", "errand", "freeze", "health",
     "disk_use", "save", "pull", "push", "make", "registry", "collect", "bring", "volumes", "nics",

@@ -17,9 +17,11 @@ pub const DASHBOARDS: [(&str, &str); 5] = [
 ];
 
 pub const DASHBOARD_PROVIDER: &str = include_str!("../provisioning/dashboards/berth.yml");
-/// The dashboard folder that appears in [`DASHBOARD_PROVIDER`].
+/// The default dashboard directory in the text of [`DASHBOARD_PROVIDER`]. `berth monitoring`
+/// replaces this string with the real directory.
 pub const DASHBOARD_FOLDER: &str = "/etc/grafana/dashboards/berth";
 
 pub const DATA_SOURCE: &str = include_str!("../provisioning/datasources/berth.yml");
-/// The Prometheus URL that appears in [`DATA_SOURCE`].
+/// The default Prometheus URL in the text of [`DATA_SOURCE`]. `berth monitoring` replaces this
+/// string with the real URL.
 pub const PROMETHEUS_URL: &str = "http://localhost:9090";

@@ -4,12 +4,14 @@
 
 use prometheus::{HistogramOpts, HistogramVec, IntCounterVec, IntGauge, Opts, Registry};
 
-/// Values of the `boot` label: `spare` (restored from a template and warmed up in advance),
-/// `restored` (restored on demand) or `cold` (booted).
+/// Values of the `boot` label, which says how a VM was started: `spare` (restored from a memory
+/// template in advance), `restored` (restored from a template on demand) or `cold` (booted from
+/// scratch).
 pub const BOOTS: [&str; 3] = ["spare", "restored", "cold"];
 /// Values of the `reason` label: why a VM was cold-booted.
 pub const REASONS: [&str; 6] = ["asked", "numa", "large", "off", "no-template", "failed"];
-/// Values of the `what` label: the kinds of object that are created in advance.
+/// Values of the `what` label of `berth_node_made_ahead_seconds`: whether a VM memory template or a
+/// spare VM was created ahead of demand.
 pub const MADE: [&str; 2] = ["template", "spare"];
 
 #[derive(Clone, Debug)]

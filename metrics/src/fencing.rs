@@ -1,5 +1,6 @@
-//! A node's high availability metrics: its keeper, its witness and its connectivity. The keeper
-//! serves no metrics itself, so the node exports them.
+//! A node's high availability metrics: the activity of its keeper, its reads of other hosts' leases
+//! as a witness, and its connectivity. The keeper serves no metrics itself, so the node exports
+//! them.
 //!
 //! Guarantees: no label identifies a host or a container.
 
@@ -9,7 +10,8 @@ use prometheus::{IntCounter, IntGauge, IntGaugeVec, Registry};
 #[doc(hidden)]
 pub use crate::compat::in_fencing::*;
 
-/// Values of the `standing` label: the connectivity states of a host. Exactly one series is 1.
+/// Values of the `standing` label of `berth_node_standing`: a host's own view of its connectivity.
+/// The series of the current state is 1 and the others are 0.
 pub const CONNECTIVITY_STATES: [&str; 3] = ["connected", "partitioned", "isolated"];
 
 #[derive(Clone)]
@@ -102,14 +104,16 @@ impl FencingMetrics {
         }
     }
 
-    /// Updates the counters to the totals that the keeper reports since its start.
+    /// Sets the counters of frozen VMs, killed VMs and completed fences to the totals that the
+    /// keeper process has counted since it started.
     pub fn keeper_counted(&self, freezes: u64, kills: u64, fences_completed: u64) {
         for (counter, count) in [
             (&self.freezes, freezes),
             (&self.kills, kills),
             (&self.fences_completed, fences_completed),
         ] {
-            // A lower total means that the keeper has restarted.
+            // A reported total below the exported counter means that the keeper has restarted, so
+            // restart the counter too.
             if count < counter.get() {
                 counter.reset();
             }

@@ -5,7 +5,8 @@
 
 use prometheus::{GaugeVec, Opts, Registry, Result};
 
-/// A gauge whose label values are given in the order of its definition.
+/// A gauge with labels. Callers pass the label values in the order in which the metric's definition
+/// lists the label names.
 pub struct Gauges(GaugeVec);
 
 impl Gauges {

@@ -27,8 +27,8 @@ pub mod vm;
 
 pub use prometheus::{Error, IntCounter, IntGauge, Registry};
 
-/// Registers a metric. All metrics must go through this function, so that the generated reference
-/// also lists metrics that have no series yet.
+/// Registers a metric. All metrics must go through this function, because tests use it to generate
+/// docs/reference/metrics.md, which must also list metrics that have no series yet.
 fn register(
     registry: &Registry,
     metric: impl prometheus::core::Collector + 'static,

@@ -1,5 +1,5 @@
-//! A node's own metrics: its session, streams, datastores, images and switch. All handles are cheap
-//! clones of one registration.
+//! A node's own metrics: its session with the leader, its streams, datastores, images and switch.
+//! Clones of the metric handles are cheap and update the same series.
 //!
 //! Guarantees: no label identifies a container. The metrics of single container VMs are in `vm`.
 
@@ -11,10 +11,11 @@ use prometheus::{
 };
 use std::collections::BTreeMap;
 
-/// Values of the `state` label: the states of the node's session with the leader. Exactly one
-/// series is 1.
+/// Values of the `state` label: the states of the node's session with the leader. The series of the
+/// current state is 1 and the others are 0.
 pub const SESSION_STATES: [&str; 4] = ["waiting", "dialling", "registering", "registered"];
-/// Values of the `kind` label for streams.
+/// Values of the `kind` label of the metrics of streams opened to this node: the operation that a
+/// stream carries.
 pub const STREAM_KINDS: [&str; 21] = [
     "attach",
     "logs",
@@ -38,7 +39,8 @@ pub const STREAM_KINDS: [&str; 21] = [
     "nics",
     "migration",
 ];
-/// Values of the `step` label: the actions that the node takes to reconcile with its assignment.
+/// Values of the `step` label: the actions that the node takes to make its container VMs match the
+/// list that the leader assigned to it.
 pub const STEPS: [&str; 10] = [
     "start",
     "stop",
@@ -77,7 +79,8 @@ pub struct NodeMetrics {
     pub reports_pending: IntGauge,
     pub facts_reported: IntCounter,
     pub assignment_generation: IntGauge,
-    /// Assignment updates that the node applied.
+    /// Number of updates to the node's assignment (its list of container VMs to run) that the node
+    /// applied.
     pub assignments_obeyed: IntCounter,
     assignments_refused: IntCounterVec,
     steps: IntCounterVec,
@@ -371,8 +374,8 @@ impl NodeMetrics {
         .register(registry, self.switch_frames.clone())
     }
 
-    /// Initializes the labelled series to 0, because `rate` misses the first event of a series that
-    /// did not exist before it.
+    /// Creates every labelled series with the value 0, because Prometheus's `rate` misses the first
+    /// increment of a series that did not exist before.
     fn start_at_zero(&self) {
         self.session_is(SESSION_STATES[0]);
         for kind in STREAM_KINDS {
@@ -403,13 +406,15 @@ impl NodeMetrics {
         }
     }
 
-    /// Counts a refused assignment update. `reason` is `older` (a later generation was already
-    /// applied) or `misfit` (the update does not fit the node's current assignment).
+    /// Counts a refused update to the node's assignment (its list of container VMs to run).
+    /// `reason` is `older` (a later update was already applied) or `misfit` (the update is a
+    /// difference that does not apply to the node's current assignment).
     pub fn assignment_refused(&self, reason: &str) {
         self.assignments_refused.with_label_values(&[reason]).inc();
     }
 
-    /// Counts a reconciliation action. `step` is one of [`STEPS`].
+    /// Counts an action that the node took to make its container VMs match its assignment. `step`
+    /// is one of [`STEPS`].
     pub fn step_taken(&self, step: &str) {
         self.steps.with_label_values(&[step]).inc();
     }
@@ -446,14 +451,16 @@ impl NodeMetrics {
         self.lease_kept.with_label_values(&[datastore]).set(i64::from(is_renewed));
     }
 
-    /// Updates the counters to the totals that the switch reports since its start, keyed by
-    /// [`SWITCH_WAYS`] and [`SWITCH_LOSSES`].
+    /// Sets the counters of forwarded and dropped frames to the totals that the switch process has
+    /// counted since it started. `frames` is keyed by [`SWITCH_WAYS`], and `dropped` by
+    /// [`SWITCH_LOSSES`].
     pub fn switch_counted(&self, frames: &BTreeMap<String, u64>, dropped: &BTreeMap<String, u64>) {
         for (counters, counted) in [(&self.switch_frames, frames), (&self.switch_dropped, dropped)]
         {
             for (label, count) in counted {
                 let counter = counters.with_label_values(&[label.as_str()]);
-                // A lower total means that the switch has restarted.
+                // A reported total below the exported counter means that the switch process has
+                // restarted, so restart the counter too.
                 if *count < counter.get() {
                     counter.reset();
                 }

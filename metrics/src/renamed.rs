@@ -1,13 +1,15 @@
-//! Exports a metric of an earlier release under a second, current name, with clearer label values.
+//! Exports a renamed metric under its current name too, with clearer label values. The name from
+//! earlier releases is still exported.
 //!
-//! Only the original metric is updated and the second is derived from it, so the two cannot
-//! disagree.
+//! Only the metric with the old name is updated. The metric with the current name is derived from
+//! it at each scrape, so the two cannot disagree.
 
 use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;
 use prometheus::{Error, Registry};
 
-/// The current name of a renamed metric that has one label.
+/// The current name, help text and label of a renamed metric. The metric must have exactly one
+/// label.
 pub(crate) struct Renamed {
     pub name: &'static str,
     pub help: &'static str,
@@ -17,7 +19,8 @@ pub(crate) struct Renamed {
     pub values: &'static [(&'static str, &'static str)],
 }
 
-/// Replacements for the values of the stream metrics' `kind` label.
+/// Pairs of an old value of the stream metrics' `kind` label and the clearer value that the renamed
+/// metrics export instead.
 pub(crate) const STREAM_OPERATIONS: &[(&str, &str)] = &[
     ("errand", "guest_operation"),
     ("make", "image_create"),

@@ -30,7 +30,7 @@ pub struct SchedulerMetrics {
     submits: IntCounterVec,
     container_vms: IntGaugeVec,
     hosts: IntGaugeVec,
-    /// Container VMs that wait for a datastore or a host.
+    /// Number of container VMs for which the scheduler has not yet chosen a datastore or a host.
     pub pending: IntGauge,
     pub node_sessions: IntGauge,
     sessions_ended: IntCounterVec,
@@ -38,12 +38,13 @@ pub struct SchedulerMetrics {
     pub registrations_redirected: IntCounter,
     pub handshakes_failed: IntCounter,
     pub assignments: IntCounter,
-    /// Assignments sent in full instead of as a difference.
+    /// Number of times that a node was sent its full list of container VMs instead of only the
+    /// changes.
     pub assignments_whole: IntCounter,
     pub reports: IntCounter,
     pub hosts_silenced: IntCounter,
-    /// Hosts that have not yet reported their VMs after a restore. Until they have, no VM is
-    /// started, stopped or deleted.
+    /// Hosts that have not yet reported their VMs after the cell was restored from a backup. Until
+    /// all have, no VM is started, stopped or deleted.
     pub hosts_awaited: IntGauge,
     pub datastores: DatastoreMetrics,
     pub availability: AvailabilityMetrics,
@@ -73,9 +74,11 @@ const FILTERS: [&str; 7] =
 const STEPS: [&str; 2] = ["datastore", "host"];
 /// Values of the `origin` label: the components that propose commands.
 const ORIGINS: [&str; 5] = ["client", "planner", "placer", "dispatcher", "bootstrap"];
-/// Values of the `planner` label: the kind of object that a planner places.
+/// Values of the `planner` label of the placement conflict counter: whether the decision placed a
+/// container VM (`container_vms`) or a reservation (`placements`).
 const PLANNERS: [&str; 2] = ["container_vms", "placements"];
-/// Values of the `outcome` label for the items of placement requests.
+/// Values of the `outcome` label for each item of a placement request. In this order, they mean
+/// that capacity was reserved, that a dry run found a host, or that the item was refused.
 const PLACEMENT_OUTCOMES: [&str; 3] = ["held", "told", "refused"];
 /// Values of the `outcome` label for whole placement requests.
 const PLACEMENT_REQUESTS: [&str; 8] =
@@ -323,13 +326,14 @@ impl SchedulerMetrics {
         self.refusals.with_label_values(&[filter]).inc_by(hosts);
     }
 
-    /// Records the latency of a placement decision. `step` is `datastore` or `host`.
+    /// Records the time from when a container VM needs a placement until the decision is applied.
+    /// `step` says whether the decision chose the `datastore` or the `host`.
     pub fn decided(&self, step: &str, seconds: f64) {
         self.decisions.with_label_values(&[step]).observe(seconds);
     }
 
-    /// Counts decisions rejected because of a concurrent change. `planner` is `container_vms` or
-    /// `placements`.
+    /// Counts placement decisions that were rejected because the cell's state changed concurrently.
+    /// `planner` is `container_vms`, or `placements` for reservations.
     pub fn conflicts(&self, planner: &str, count: u64) {
         if count > 0 {
             self.conflicts.with_label_values(&[planner]).inc_by(count);
@@ -356,8 +360,8 @@ impl SchedulerMetrics {
         }
     }
 
-    /// Records a command's commit latency. `origin` is `client`, `planner`, `placer`, `dispatcher`
-    /// or `bootstrap`.
+    /// Records the time from proposing a Raft command to receiving its result. `origin` is the
+    /// proposing component: `client`, `planner`, `placer`, `dispatcher` or `bootstrap`.
     pub fn committed(&self, origin: &str, seconds: f64) {
         self.commits.with_label_values(&[origin]).observe(seconds);
     }

@@ -8,21 +8,22 @@ use prometheus::{
     CounterVec, GaugeVec, HistogramOpts, HistogramVec, IntCounterVec, IntGaugeVec, Opts, Registry,
 };
 
-/// Values of the `phase` label for a start: creating the delta disk, queueing behind other boots,
-/// launching the hypervisor, booting until the guest agent responds, setting up the process, and
-/// the total.
+/// Values of the `phase` label of the VM start duration. In this order: creating the delta disk,
+/// queueing behind other boots, launching the hypervisor, booting until the guest agent responds,
+/// setting up the container's process, and the whole start.
 pub const PHASES: [&str; 6] = ["delta", "queue", "launch", "boot", "setup", "total"];
-/// Values of the `phase` label for the end of a run: powering off the VM, storing the exit status,
-/// and reporting it.
+/// Values of the `phase` label of the time taken to end a run. In this order: powering off the VM,
+/// storing the container's exit status, and reporting that status.
 pub const END_PHASES: [&str; 3] = ["power_off", "record", "tell"];
 /// Values of the `state` label: the states of a run on this node.
 pub const STATES: [&str; 7] =
     ["adopting", "preparing", "launching", "booting", "setting_up", "running", "ending"];
-/// Values of the `outcome` label: the results of starting a run.
+/// Values of the `outcome` label of the counter of VM starts. `adopted` means that the VM was
+/// already running and the node reattached to it.
 pub const OUTCOMES: [&str; 3] = ["started", "failed", "adopted"];
 
-/// Values of the `side` label: this host's role in a migration. [`MIGRATION_OUTCOMES`] lists the
-/// values of `outcome`.
+/// Values of the `side` label of the migration counter: whether this host was the source or the
+/// target. [`MIGRATION_OUTCOMES`] lists the values of that counter's `outcome` label.
 pub const MIGRATION_SIDES: [&str; 2] = ["source", "target"];
 pub const MIGRATION_OUTCOMES: [&str; 2] = ["moved", "stayed"];
 /// Values of the `phase` label for a migration: the time that the guest is paused, and the total
@@ -207,17 +208,18 @@ impl VmMetrics {
         }
     }
 
-    /// Records the duration of a start phase, one of [`PHASES`].
+    /// Records the duration of one phase of starting a container VM. `phase` is one of [`PHASES`].
     pub fn phase_took(&self, phase: &str, seconds: f64) {
         self.start_phases.with_label_values(&[phase]).observe(seconds);
     }
 
-    /// Records the duration of an end phase, one of [`END_PHASES`].
+    /// Records the duration of one phase of ending a container VM's run. `phase` is one of
+    /// [`END_PHASES`].
     pub fn end_phase_took(&self, phase: &str, seconds: f64) {
         self.end_phases.with_label_values(&[phase]).observe(seconds);
     }
 
-    /// Counts a start. `outcome` is one of [`OUTCOMES`].
+    /// Counts an attempt to start a container VM. `outcome` is one of [`OUTCOMES`].
     pub fn record_start(&self, outcome: &str) {
         self.starts.with_label_values(&[outcome]).inc();
     }
@@ -276,7 +278,8 @@ impl VmMetrics {
     }
 
     pub fn forget_owner(&self, container: &str, endpoint_id: &str) {
-        // A container that was never sampled has no series.
+        // Ignore the error for a missing series: a container whose resource usage was never sampled
+        // has none.
         let _ = self.owners.remove_label_values(&[container, endpoint_id]);
     }
 
@@ -296,8 +299,8 @@ impl VmMetrics {
     }
 }
 
-/// Advances a counter to an externally measured total. A lower total means that the VM has
-/// restarted, and resets the counter.
+/// Advances a counter to `to`, a total that was measured elsewhere. If `to` is below the counter's
+/// value, the VM has restarted, so the counter is reset first.
 fn advance_counter(counters: &CounterVec, labels: &[&str], to: f64) {
     let counter = counters.with_label_values(labels);
     let by = to - counter.get();

@@ -14,8 +14,8 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 const HEADER: usize = 4;
 const TRAILER: usize = 4;
-/// Frames up to this size, which is nearly all frames, get their buffer allocated as soon as the
-/// header arrives.
+/// For a frame up to this size, as nearly all frames are, the whole buffer is allocated as soon as
+/// the frame's header arrives.
 const PREALLOCATION_MAX: usize = 1 << 20;
 
 /// A framing error. The stream is unusable afterwards.
@@ -87,9 +87,9 @@ impl FrameDecoder {
         }
         let frame_length = HEADER + length + TRAILER;
         if self.buffer.len() < frame_length {
-            // Reserve space for the rest of the frame to avoid repeated copies. The length of a
-            // large frame is trusted only once half of the frame has arrived. Until then, the
-            // buffer grows by doubling.
+            // Reserve space for the rest of the frame to avoid repeated copies. For a large frame,
+            // do so only once half of it has arrived, so that a false length in the header cannot
+            // cause a large allocation. Until then, the buffer grows by doubling.
             let missing = frame_length - self.buffer.len();
             if missing <= self.buffer.len().max(PREALLOCATION_MAX) {
                 self.buffer.reserve(missing);

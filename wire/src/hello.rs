@@ -1,8 +1,10 @@
-//! The first message on every link: the protocol versions that a side supports.
+//! The first message on every link between berth's processes: the protocol versions that a side
+//! supports.
 //!
 //! Guarantees: both sides agree on the highest common version, or get an error with the reason.
 //!
-//! Does not: act on features. The owner of the link checks the peer's features.
+//! Does not: negotiate the optional features that a Hello lists. The code that uses the link checks
+//! the peer's features itself.
 
 use serde::{Deserialize, Serialize};
 

@@ -38,7 +38,8 @@ impl Role {
         Role::Endpoint,
         Role::Monitor,
     ];
-    /// All roles except tenants and monitors, which a listener must allow explicitly.
+    /// The certificate roles that listeners accept by default. A listener must explicitly allow the
+    /// remaining roles, `Endpoint` (a tenant) and `Monitor`.
     pub const OF_THE_CELL: [Role; 5] =
         [Role::Scheduler, Role::Node, Role::Keeper, Role::Switch, Role::Client];
 
@@ -130,7 +131,8 @@ impl Identity {
 }
 
 impl Peer {
-    /// Reads the peer from a certificate, which the caller must already have verified.
+    /// Reads the peer's identity and the issue time from a certificate, which the caller must
+    /// already have verified.
     pub fn from_certificate(certificate: &CertificateDer<'_>) -> Result<Self, IdentityError> {
         let (_, parsed) =
             X509Certificate::from_der(certificate).map_err(|_| IdentityError::Unreadable)?;
@@ -138,8 +140,9 @@ impl Peer {
         Ok(Self { identity: Identity::read(&parsed)?, issued_at_ms })
     }
 
-    /// Reads the peer from the certificate chain of a TLS handshake that used one of berth's
-    /// verifying configurations.
+    /// Reads the peer's identity from the certificate chain of a completed TLS handshake. The chain
+    /// is not verified here, so the handshake must have used one of berth's TLS configurations that
+    /// verify it.
     pub fn of_handshake(
         peer_certificates: Option<&[CertificateDer<'_>]>,
     ) -> Result<Self, IdentityError> {

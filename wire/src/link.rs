@@ -26,10 +26,11 @@ use crate::tls::RevocationCheck;
 
 /// Default maximum message size, in bytes. See [`Link::set_limit`].
 pub const DEFAULT_LIMIT: usize = 16 << 20;
-/// Maximum size of a Hello, which caps what is read from a peer before its protocol is known.
+/// Maximum size of a Hello message, in bytes. Limits how much is read from a peer before a protocol
+/// version is negotiated.
 const HELLO_LIMIT: usize = 16 << 10;
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
-/// Minimum free buffer space for each read.
+/// Minimum free space in the receive buffer before each read from the socket, in bytes.
 const READ_CHUNK: usize = 64 << 10;
 
 /// A link failure. The link is unusable afterwards.
@@ -59,7 +60,7 @@ pub enum LinkError {
     Hello(#[from] HelloError),
 }
 
-/// Both directions of a link.
+/// A mutual TLS connection between two berth processes that sends and receives typed messages.
 #[derive(Debug)]
 pub struct Link {
     sender: LinkSender,

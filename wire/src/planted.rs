@@ -10,35 +10,42 @@ pub enum Bug {
     /// Raft votes and acknowledgements are sent before the state that they depend on is synced to
     /// disk.
     PromiseBeforeSync,
-    /// A command receives the result of a different entry that was committed at its log index.
+    /// The proposer of a Raft command receives the result of a different entry that was committed
+    /// at the same log index.
     AnswerOfAnother,
     /// A read is served without confirming the read index with the leader.
     StaleRead,
-    /// Readers are notified that an index is applied before its state is published.
+    /// Readers are notified that a Raft log entry is applied before the resulting state is visible
+    /// to them.
     StateLate,
-    /// After a restart, the last entry of a snapshot is applied again.
+    /// After a replica restarts, it applies the last Raft log entry that its snapshot already
+    /// contains a second time.
     AppliedTwice,
-    /// A snapshot's index covers an entry that the snapshot does not contain.
+    /// A Raft snapshot is labelled with a log index one higher than the last entry that it
+    /// contains.
     SnapshotAhead,
     /// A snapshot file gets its final name before its contents are synced to disk.
     SnapshotUnsynced,
-    /// A command that may already have been applied is forwarded again to the next leader.
+    /// A replica forwards a command to the new Raft leader, although the previous leader may
+    /// already have applied the command.
     ForwardedAgain,
-    /// A node's report is accepted without checking the epoch of the run that it describes.
+    /// A node's status report for a container VM is accepted without checking its epoch, so the
+    /// report may describe an earlier run.
     EpochUnchecked,
-    /// The state machine trusts the planner and applies a placement without checking capacity.
+    /// The replicated state machine applies a proposed VM placement without rechecking that the
+    /// host has the capacity.
     CapacityUnchecked,
     /// Container VMs are created without checking the quota.
     QuotaUnchecked,
     /// A command with an already used idempotency key is executed again.
     KeyForgotten,
-    /// Some state changes emit no event.
+    /// Some changes to the cell's state are left out of the event stream.
     EventDropped,
     /// A node deletes the disk of a VM that is still running.
     DiscardedRunning,
     /// The leader counts itself towards the quorum before it has synced the entry to its own disk.
     CommitBeforeSync,
-    /// A node accepts an assignment from a deposed leader.
+    /// A node accepts a list of container VMs to run (an assignment) from a deposed Raft leader.
     OlderObeyed,
     /// After a restart, the Raft membership reverts to its state before the last snapshot.
     GroupForgotten,
@@ -46,27 +53,30 @@ pub enum Bug {
     RemovalUntold,
     /// A host's report about a VM that runs on another host is accepted.
     AnyHostBelieved,
-    /// The leader timestamps entries with its own wall clock, without checking it against the other
-    /// replicas' clocks.
+    /// The Raft leader timestamps log entries with its own wall clock, without checking that clock
+    /// against the other replicas' clocks.
     ClockBelieved,
     /// A refused placement request is not retried when a host gains free capacity.
     HopeForgotten,
     /// A replica that lost its disk votes as if it had never voted or acknowledged entries.
     PromiseForgotten,
-    /// The log's contents at startup are treated as synced, even though the last fsync failed.
+    /// At startup, a replica assumes that its Raft log file is durable, even if the last fsync
+    /// before the restart failed.
     FsyncBelieved,
     /// A starting container VM gets its volumes even if another VM is writing to them.
     VolumesShared,
-    /// IP address allocations are not recorded.
+    /// The IP addresses allocated to containers are not recorded as in use.
     LeasesForgotten,
-    /// A container VM that fails over is offered only hosts of its own cluster.
+    /// When a container VM fails over, only the hosts of its current cluster are considered for the
+    /// restart.
     FailoverStaysHome,
-    /// The planner treats a failover's preferred cluster as a hard constraint, which changes the VM
-    /// counts that `spread` rules compare.
+    /// In a failover, the planner treats the cluster where the VM last ran as a hard constraint
+    /// instead of a preference. That changes the VM counts that `spread` rules compare.
     HomeClusterPinned,
     /// The `what-if` simulation restarts container VMs that have `berth.ha=off`.
     WhatIfIgnoresPolicy,
-    /// A container VM is pinned to the host of its reservation.
+    /// A container VM that uses a reservation is permanently pinned to the reservation's host,
+    /// instead of only starting there.
     ReservationPins,
     /// A violated placement rule blocks every VM move, including moves that leave the violation no
     /// worse.

@@ -12,7 +12,8 @@ use std::time::Duration;
 use tokio::io::Interest;
 use tokio::net::TcpStream;
 
-/// Minimum time that work may run before it is cancelled because its peer has disconnected.
+/// Minimum time for which [`unless_gone`] lets a peer's request run, even if the peer has already
+/// disconnected.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// A duplicate descriptor of a connection's socket, for detecting a disconnect. It keeps the socket
@@ -37,8 +38,8 @@ impl Presence {
 
     async fn closed(&self, interest: Interest) {
         if self.watch_socket(interest).await.is_err() {
-            // The socket cannot be watched, so never resolve. A failed write will reveal the
-            // disconnect instead.
+            // The socket cannot be polled for a disconnect, so this future never resolves. The
+            // caller will notice the disconnect when a write fails.
             std::future::pending::<()>().await;
         }
     }
@@ -51,8 +52,8 @@ impl Presence {
             if ready.is_read_closed() || ready.is_write_closed() || ready.is_error() {
                 return Ok(());
             }
-            // Clear the readiness flag, so that the loop sleeps until the next event. Other tasks
-            // do the actual I/O.
+            // Return `WouldBlock` from `try_io` to clear tokio's readiness flag, so that the loop
+            // sleeps until the socket's next event. Other tasks do the actual reading and writing.
             let would_block = || Err::<(), _>(io::ErrorKind::WouldBlock.into());
             if let Err(error) = socket.try_io(interest, would_block)
                 && error.kind() != io::ErrorKind::WouldBlock
@@ -63,8 +64,8 @@ impl Presence {
     }
 }
 
-/// Runs `work` on behalf of a peer. Cancels `work` and returns `None` once the grace period has
-/// passed and `gone`, which signals the peer's disconnect, has resolved.
+/// Runs `work` on behalf of a peer. `gone` resolves when that peer disconnects. Once `gone` has
+/// resolved and `work` has run for at least `GRACE_PERIOD`, cancels `work` and returns `None`.
 pub async fn unless_gone<T>(
     work: impl Future<Output = T>,
     gone: impl Future<Output = ()>,

@@ -186,8 +186,9 @@ impl Tls {
         &self.inner.material.authorities_pem
     }
 
-    /// Returns the digest of the CA certificate that a joining machine trusts initially. During a
-    /// rotation this is the older CA, to which both old and new certificates chain.
+    /// Returns the digest of the CA certificate, by which a machine that joins the cell
+    /// authenticates the scheduler. During a CA rotation this is the older CA, to which both old
+    /// and new certificates chain.
     pub fn pin(&self) -> Pin {
         self.inner.material.pin
     }
@@ -336,8 +337,9 @@ impl Material {
             WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone())
                 .build()
                 .map_err(|source| TlsError::Authority { path: files.ca.clone(), source })?;
-        // Report an expired or foreign certificate at startup, instead of as a handshake failure
-        // with every peer.
+        // Verify this process's own certificate against the CA. An expired certificate, or a
+        // certificate from another CA, is then reported at startup instead of as a handshake
+        // failure with every peer.
         let untrusted = |source| TlsError::Untrusted {
             path: files.certificate.clone(),
             ca: files.ca.clone(),

@@ -22,7 +22,7 @@ struct UnauthenticatedCounts {
     by_address: HashMap<IpAddr, usize>,
 }
 
-/// One connection's slot, released on drop.
+/// Counts one connection against the limit on unauthenticated connections, until dropped.
 #[derive(Debug)]
 pub struct UnauthenticatedPermit {
     address: IpAddr,
@@ -35,8 +35,9 @@ impl UnauthenticatedLimit {
         Self { max_connections: max_connections.max(2), counts: Arc::default() }
     }
 
-    /// Acquires a slot for a connection from `address`. Returns `None` if no slot is available, and
-    /// the caller should then close the connection.
+    /// Counts a new unauthenticated connection from `address` against the limit. Returns `None` if
+    /// the total limit or the limit per address is reached; the caller should then close the
+    /// connection.
     pub fn enter(&self, address: IpAddr) -> Option<UnauthenticatedPermit> {
         let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
         let address_count = counts.by_address.get(&address).copied().unwrap_or(0);

@@ -12,8 +12,9 @@ use berth_wire::record::{RecordEncoder, RecordError, RecordReader, Stream};
 fn arbitrary_frames_never_exceed_size_limit() {
     const LIMIT: usize = 64 << 20;
     let seeds = [frame(b"payload").to_vec(), [frame(b""), frame(&[7; 1000])].concat()];
-    // Allow memory for the input plus one ordinary frame, but not for the largest frame that the
-    // limit permits.
+    // Set a memory budget far below `LIMIT`, so that the test fails if a false length prefix makes
+    // the decoder allocate a maximum-size frame. The budget covers the input plus one ordinary
+    // frame.
     let fuzz = Fuzz::new(seeds).with_memory(2 << 20, 8);
     fuzz.run(|input| -> Result<(), FrameError> {
         let mut decoder = FrameDecoder::new(LIMIT);
@@ -54,7 +55,8 @@ fn arbitrary_hello_messages_do_not_panic() {
     });
 }
 
-/// A higher message size limit must not let a false length prefix allocate more memory.
+/// The memory that a false length prefix makes the decoder allocate must depend on the input's
+/// size, not on the much larger message size limit.
 #[test]
 fn corrupted_long_messages_do_not_cause_large_allocations() {
     let long = vec!["text".repeat(1000); 20];
@@ -120,7 +122,8 @@ fn arbitrary_input_does_not_panic_host_channel_endpoint() {
     });
 }
 
-/// Fuzzes the restore of a saved endpoint, which a migration's source host sends.
+/// Fuzzes the decoding of a guest channel's saved state, which the destination host of a migration
+/// receives from the source host.
 #[test]
 fn restoring_arbitrary_channel_state_does_not_panic() {
     let (_, from_guest) = conversation(false);
@@ -131,7 +134,8 @@ fn restoring_arbitrary_channel_state_does_not_panic() {
     Fuzz::new([source.save().unwrap()]).run(|input| {
         let mut host = Endpoint::host(1..=1).restore(input).ok_or("it is no endpoint")?;
         host.reconnected(NONCE);
-        // The restored state may not match this guest's stream, but it must not cause a panic.
+        // Ignore errors: the fuzzed channel state may be inconsistent with the recorded bytes from
+        // the guest. Only a panic fails the test.
         let _verdict = feed(&mut host, &from_guest);
         drain_outgoing(&mut host);
         Ok::<(), &str>(())
@@ -217,7 +221,8 @@ mod certificates {
         let seeds = [pem.to_owned(), [pem, pem].concat()].map(String::into_bytes);
         let words = ["-----", "-----BEGIN CERTIFICATE-----", "\n", "=", "X509 CRL"];
         Fuzz::new(seeds).with_words(&words).run(|input| {
-            // Pin the first certificate of the input, so that fuzzing gets past the pin check.
+            // Pass the digest of the input's own first certificate as the expected digest, so that
+            // fuzzing reaches the code after the digest comparison.
             let first = CertificateDer::from_pem_slice(input);
             Trust::pinned(input, Pin::of(first.as_ref().unwrap_or(&own)))
         });
@@ -243,8 +248,8 @@ mod certificates {
             .run(|input| sign(&authority, &String::from_utf8_lossy(input)));
     }
 
-    /// The requester holds the private key and can validly sign any content, so sign each fuzzed
-    /// input.
+    /// Fuzzes certificate signing requests that have a valid signature. A real requester holds the
+    /// private key and can sign any content, so the test signs each fuzzed input.
     #[test]
     fn validly_signed_requests_cannot_choose_certificate_identity() {
         let directory = tempfile::tempdir().expect("a directory for an authority");

@@ -10,7 +10,8 @@ pub fn check(machine: &Machine) -> Vec<DoctorFinding> {
     let scheduler = machine.scheduler.as_ref().map(|it| ("scheduler", it.tls.files()));
     let node = machine.node.as_ref().map(|it| ("node", it.tls.files()));
     let finding = |(role, files)| match Tls::load(&files).as_ref().map(days_left) {
-        // Renewal runs only hourly, so allow one day of slack.
+        // A certificate is due for renewal `DAYS_BEFORE` days before it expires. Renewal runs only
+        // hourly, so wait one more day before warning.
         Ok(days) if days + 1 >= DAYS_BEFORE => {
             ok(CHECK, format!("the {role}'s certificate is valid for {days} days"))
         }

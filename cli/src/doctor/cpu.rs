@@ -50,8 +50,8 @@ fn compare(model: &str, offered: &BTreeSet<String>, cluster: &str) -> DoctorFind
     const CHECK: &str = "guest cpu";
     let (name, flags) = split_flags(model);
     let level = CpuLevel::named(name).or((name == CpuLevel::V2.model()).then_some(CpuLevel::V2));
-    // Skip the comparison for a QEMU CPU model that is not one of berth's CPU levels: such a model
-    // defines its own protections.
+    // Compare the guest's CPU protections with the host's only if the guest uses one of berth's CPU
+    // levels. Any other QEMU CPU model defines its own protections.
     let Some(level) = level else { return ok(CHECK, model) };
     let is_enabled = |flag: &&String| flags.split(",+").any(|it| split_flags(it).0 == *flag);
     let missing: Vec<&str> =

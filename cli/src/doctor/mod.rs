@@ -44,13 +44,15 @@ pub struct Machine {
     pub node: Option<NodeConfig>,
     pub keeper: Option<KeeperConfig>,
     pub switch: Option<SwitchConfig>,
-    /// A datastore directory that setup has not created yet.
+    /// The directory of the datastore that setup will create on this machine. The checks do not
+    /// require it to exist yet.
     pub own_datastore: Option<PathBuf>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
-    /// The machine is not set up: it has no certificates or assets, and no process runs.
+    /// The checks run before setup: the machine has no certificates or guest assets yet, and no
+    /// berth process runs.
     Planned,
     Installed,
 }

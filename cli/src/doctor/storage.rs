@@ -1,4 +1,4 @@
-//! Checks of datastores: mount options, writes as QEMU does them, and locks.
+//! Checks of datastores: mount options, whether writes like QEMU's succeed, and file locks.
 
 use super::{DoctorFinding, Level, failure, ok, warning};
 use berth_cli_base::config::NodeConfig;
@@ -11,7 +11,8 @@ use std::path::Path;
 use std::time::Duration;
 
 const CHECK: &str = "datastore";
-/// Timeout per datastore: a hard NFS mount blocks forever while its server is down.
+/// Timeout for checking one datastore. I/O on a hard NFS mount blocks forever while the server is
+/// down.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Checks the node's datastores, except `not_yet_created`, which need not exist yet.

@@ -72,7 +72,8 @@ fn push_project(options: &[String], command: &[String], push_outside: bool) -> R
     };
     let mut project: Value = serde_json::from_str(&config(&["config", "--format=json"])?)
         .context("cannot read the output of docker compose config")?;
-    // Naming a service activates its profile.
+    // `docker compose config` omits the services of inactive profiles, but naming such a service on
+    // the command line activates it. In that case, read the project again with the named services.
     if command[1..].iter().any(|word| !word.starts_with('-') && project["services"][word].is_null())
     {
         let all = config(&["--profile=*", "config", "--services"]).unwrap_or_default();
@@ -173,14 +174,14 @@ fn project_directory(options: &[String]) -> Result<PathBuf> {
 fn sources(project: &Value) -> BTreeMap<String, bool> {
     let mut found = BTreeMap::new();
     let mut add = |path: &Value, is_created: bool| {
-        // Compose prints `$` as `$$`.
+        // `docker compose config` escapes `$` in a path as `$$`.
         found.extend(path.as_str().map(|path| (path.replace("$$", "$"), is_created)));
     };
     for service in project["services"].as_object().into_iter().flat_map(|all| all.values()) {
         let list = |name: &str| service[name].as_array().into_iter().flatten();
         for mount in list("volumes").filter(|mount| mount["type"] == "bind") {
-            // Newer Compose releases omit `create_host_path` when it is true, older releases when
-            // it is false.
+            // In the output of `docker compose config`, newer releases omit `create_host_path` when
+            // it is true, and older releases omit it when it is false.
             let options = mount["bind"].as_object();
             add(
                 &mount["source"],

@@ -89,7 +89,8 @@ async fn send(request: Request<BoxBody<Bytes, io::Error>>) -> Result<Incoming> {
     let io = TokioIo::new(tokio::io::join(reader, writer));
     let (mut sender, connection) = hyper::client::conn::http1::handshake(io).await?;
     tokio::spawn(connection);
-    // The task owns the child process, so dropping the runtime kills the child.
+    // The spawned task owns the `docker` child process, so dropping the tokio runtime kills that
+    // process.
     let exit = tokio::spawn(child.wait_with_output());
     let response = match sender.send_request(request).await {
         Ok(response) => response,
@@ -121,7 +122,8 @@ fn stream_body(write: WriteBody) -> BoxBody<Bytes, io::Error> {
     std::thread::spawn(move || {
         let mut out = BufWriter::with_capacity(256 << 10, Upload(sender.clone()));
         if let Err(error) = write(&mut out).and_then(|()| out.flush()) {
-            // The send fails only if the request has already ended.
+            // Passing the error to the body stream fails only if the HTTP request has already
+            // ended.
             let _ = sender.blocking_send(Err(error));
         }
     });

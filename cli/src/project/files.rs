@@ -109,8 +109,9 @@ pub fn not_overwritten(paths: &[String]) -> String {
     )
 }
 
-/// Retries an interrupted transfer once. The endpoint aborts a slow transfer if a container needs
-/// the volume. The retry goes through that container's file server, so it is not aborted.
+/// Retries an interrupted file transfer once. The endpoint aborts a slow transfer when a container
+/// needs the volume that stores the pushed files. The retry goes through the file server VM that
+/// then exports the volume, so it is not aborted.
 pub fn repeat_if_interrupted<T>(mut transfer: impl FnMut() -> Result<T>) -> Result<T> {
     match transfer() {
         Err(error) if format!("{error:#}").contains(INTERRUPTED) => {
@@ -137,7 +138,8 @@ pub fn query<'a>(paths: impl IntoIterator<Item = &'a String>) -> Vec<(&'static s
     paths.into_iter().map(|path| ("path", path.as_str())).collect()
 }
 
-/// Lists the endpoint's files at and below `paths`, or the pushed roots if `paths` is empty.
+/// Lists the endpoint's files at and below `paths`. If `paths` is empty, lists the top-level paths
+/// that were pushed.
 pub fn stored(paths: &BTreeSet<String>, pushed_only: bool) -> Result<BTreeMap<String, StoredFile>> {
     let (paths, mut files) = (query(paths), BTreeMap::new());
     for chunk in paths.chunks(PATHS_PER_REQUEST).chain(paths.is_empty().then_some(&[][..])) {
@@ -157,7 +159,8 @@ fn list(paths: &BTreeSet<String>, format: Format) -> Result<()> {
     if let Some(path) = paths.iter().find(|path| !is_listed(path)) {
         bail!("{path} has not been pushed");
     }
-    // Omit the digest, which would reveal the content of a short secret.
+    // Omit `pushed`, which holds the digest of the file's content: a short secret could be guessed
+    // from its digest.
     let files = files.into_values().map(|file| StoredFile { pushed: None, ..file });
     if format != Format::Table {
         return output::structured(format, &files.collect::<Vec<_>>());

@@ -97,9 +97,9 @@ pub fn version(path: &Path, metadata: &Metadata) -> io::Result<FileVersion> {
     Ok(FileVersion { kind, digest, mode, uid, gid, origin: String::new(), also_pulled: Vec::new() })
 }
 
-/// Returns an id for a local directory. The id differs for a recreated directory, and for the same
-/// path on another machine. For a file, identifies the parent directory, because editors replace
-/// files.
+/// Returns an id for the local directory `path`. The id differs for a recreated directory, and for
+/// the same path on another machine. If `path` is a file, returns the id of the parent directory,
+/// because editors recreate a file when they save it.
 pub fn origin(path: &Path) -> String {
     let Some(found) = path.ancestors().find_map(|it| it.metadata().ok().filter(Metadata::is_dir))
     else {
@@ -111,8 +111,8 @@ pub fn origin(path: &Path) -> String {
     hex::encode(&Sha256::digest(text)[..8])
 }
 
-/// Returns the ids of the local directories from which this source checkout may have pushed or
-/// pulled a file under `roots`; see [`origin`].
+/// Returns the [`origin`] ids of `roots`, their ancestors and the directories below them. A stored
+/// file with one of these ids was pushed or pulled by this source checkout.
 pub fn origins(roots: &BTreeSet<String>, files: &BTreeMap<String, LocalFile>) -> BTreeSet<String> {
     let inner = files.iter().filter(|(_, file)| file.version.kind == FileKind::Directory);
     let outer = roots.iter().flat_map(|root| Path::new(root).ancestors());

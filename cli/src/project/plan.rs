@@ -14,9 +14,11 @@ pub struct Request {
     pub roots: BTreeSet<String>,
     /// Directories that do not exist locally, to be created on the endpoint if missing.
     pub directories: BTreeSet<String>,
-    /// Sources of writable mounts, under which an implicit push only adds files.
+    /// Local paths that containers bind-mount writable. Below these paths, the automatic push of
+    /// `berth compose` adds files but never changes or removes any.
     pub protected: BTreeSet<String>,
-    /// The ids of this source checkout's directories; see [`super::local::origins`].
+    /// The ids of the local directories, used to recognize files that this source checkout pushed
+    /// or pulled earlier; see [`super::local::origins`].
     pub origins: BTreeSet<String>,
     pub force: bool,
 }
@@ -24,11 +26,13 @@ pub struct Request {
 /// Paths that still differ between the local checkout and the endpoint after the push.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Differences {
-    /// Local edits that are not sent because they are below a protected path.
+    /// Locally edited files that are not pushed, because they are below the source of a writable
+    /// bind mount.
     pub withheld: Vec<String>,
     /// Files that a container changed or deleted and that are unchanged locally.
     pub changed: Vec<String>,
-    /// Paths that exist only on the endpoint. The content of such a directory is not listed.
+    /// Paths that exist only on the endpoint. For a directory, only the directory itself is listed
+    /// here.
     pub extra: Vec<String>,
     /// Files whose local owner or mode differs from the version that another checkout pushed.
     pub foreign: Vec<String>,
@@ -119,13 +123,14 @@ impl Request {
     /// Returns whether a stored file that is missing locally counts as deleted by the user.
     fn removes(&self, stored: &StoredFile) -> bool {
         let Some(last) = &stored.pushed else { return false };
-        // A container-written file that only another source checkout pulled never existed here, so
-        // the user did not delete it.
+        // If a container wrote the file and only another source checkout pulled it, the file never
+        // existed in this checkout, so its absence is not a deletion.
         let was_here = self.origin_of(last).is_some() || stored.state != FileState::Written;
         (was_here || self.force)
             && self.roots.iter().any(|root| is_within(&stored.path, root))
             && !self.protects(&stored.path)
-            // Keep the mount point of a bind source that Compose creates.
+            // Keep a stored path that is, or contains, a bind source that Compose creates on
+            // demand: such a source need not exist locally.
             && !self.directories.iter().any(|directory| is_within(directory, &stored.path))
     }
 }

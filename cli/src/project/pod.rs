@@ -20,9 +20,9 @@ const READY_POLL: Duration = Duration::from_millis(500);
 
 /// Shell script that runs Docker Engine in the pod.
 ///
-/// The script starts containerd itself, because dockerd would allow it only 15 seconds to start,
-/// too little on a busy host under TCG. containerd uses dockerd's default root for it, so
-/// its data is on the pod's volume.
+/// The script starts containerd itself, because dockerd would give containerd only 15 seconds to
+/// start, too little on a busy host under TCG. containerd's root directory is the one dockerd would
+/// choose, so containerd's data is on the pod's volume.
 const START: &str = "tls=/var/lib/docker/tls
 printf '%s\\n' 'version = 2' 'disabled_plugins = [\"io.containerd.grpc.v1.cri\"]' \
     >/run/containerd.toml

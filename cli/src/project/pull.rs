@@ -23,8 +23,8 @@ use tar::EntryType;
 
 #[derive(Default)]
 struct Pull {
-    /// Local destination of each requested path: a base whose symlinks are followed, and a path
-    /// relative to the base.
+    /// Maps each requested remote path to its local destination, as a base path and a path relative
+    /// to the base. Symlinks are followed only in the base.
     targets: BTreeMap<PathBuf, (PathBuf, PathBuf)>,
     pushed: BTreeMap<String, StoredFile>,
     force: bool,
@@ -58,8 +58,8 @@ pub fn pull(paths: &BTreeSet<String>, to: Option<&Path>, force: bool) -> Result<
         it.kind != FileKind::Directory && !pull.unchanged.contains(*path)
     };
     let count = pull.pulled.iter().filter(is_new).count() as u64;
-    // Record the pull even after an error. Otherwise the files already written would count as local
-    // edits.
+    // Report the pulled versions to the endpoint even after an error. Otherwise the next push would
+    // treat the files already downloaded as local edits.
     if to.is_none()
         && let Err(error) = pull.record(&paths)
     {
@@ -91,8 +91,8 @@ impl Pull {
                 if last.has_content_of(&version) && (is_here || stored.state == FileState::Pushed) {
                     continue;
                 }
-                // Keep the recorded owner and mode, so that a local `chown` or `chmod` still counts
-                // as an edit.
+                // Keep the owner and mode recorded by the last push or pull, so that the next push
+                // still detects a local `chown` or `chmod` as an edit.
                 if is_here && last.kind == version.kind {
                     version = FileVersion { digest: version.digest, ..last.clone() };
                 }
@@ -122,7 +122,8 @@ impl Pull {
                 None => self.conflicts.push(path.display().to_string()),
             }
         }
-        // Read to the end to detect a download that was interrupted between two entries.
+        // Read the rest of the response, to detect a download that was interrupted between two tar
+        // entries.
         io::copy(&mut archive.into_inner(), &mut io::sink())?;
         Ok(missing)
     }
@@ -187,8 +188,9 @@ impl Pull {
                 let version = self.pulled.get(&*first.to_string_lossy());
                 let is_pulled = version.is_some_and(|it| it.kind == FileKind::File);
                 let Some(first) = self.locate(&first)?.filter(|_| is_pulled) else {
-                    // The local file that this hard link points to was not overwritten by the pull,
-                    // so its content is not the remote content and cannot be copied.
+                    // A hard link in the archive is extracted as a copy of its local target file.
+                    // The pull did not overwrite that file, so a copy would not have the endpoint's
+                    // content.
                     self.conflicts.push(file.display().to_string());
                     return Ok(());
                 };

@@ -17,9 +17,9 @@ use std::io::{self, Read, Write};
 pub enum Mode {
     /// `berth files push`.
     Explicit { force: bool },
-    /// The push that precedes a Compose command that starts containers. Creates the `directories`
-    /// that the endpoint lacks. Below writable mounts, of the project or of existing containers, it
-    /// only adds files.
+    /// The automatic push before a Compose command that starts containers. Creates the
+    /// `directories` that the endpoint lacks. Below a path that the project or an existing
+    /// container mounts writable, this push only adds files.
     Implicit { directories: BTreeSet<String>, writable: BTreeSet<String> },
 }
 
@@ -49,8 +49,8 @@ pub fn push(roots: &BTreeSet<String>, mode: &Mode) -> Result<Vec<String>> {
         let (mut plan, mut differences) = plan::plan(&request, &local, &remote);
         plan.mounted = Some(mounts.iter().flat_map(|(source, _)| aliases(source)).collect());
         let bytes = plan.bytes;
-        // Send even an empty plan: the request also completes pending updates of containers' copies
-        // of pushed files.
+        // Send the plan even if it changes no file: the request also makes the endpoint finish
+        // updating the copies of pushed files that containers keep on their own disks.
         let report = send(plan)?;
         for path in &report.withheld {
             let list = if local.contains_key(path) {
@@ -133,8 +133,8 @@ pub fn send(plan: PushPlan) -> Result<PushReport> {
     serde_json::from_reader(response).context("invalid response from the endpoint")
 }
 
-/// Appends a file or symlink to the archive. The header's owner and mode are placeholders: the plan
-/// carries the real values.
+/// Appends a file or symlink to the tar archive. The owner and mode in the tar header are
+/// placeholders: the real values are sent in the `PushPlan`.
 fn append(
     archive: &mut tar::Builder<impl Write>,
     path: &str,
@@ -162,7 +162,8 @@ fn append(
         FileKind::Link => {
             header.set_entry_type(tar::EntryType::Symlink);
             let target = fs::read_link(path)?;
-            // `append_link` would normalize a short target.
+            // Store the symlink target verbatim if it fits in the tar header, because `append_link`
+            // would normalize the path.
             match header.set_link_name_literal(target.as_os_str().as_encoded_bytes()) {
                 Ok(()) => archive.append_data(&mut header, name, io::empty()),
                 Err(_) => archive.append_link(&mut header, name, target),

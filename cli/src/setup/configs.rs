@@ -18,7 +18,7 @@ pub const DEFAULT: &str = "default";
 /// The cgroup of berth-vms.service.
 pub const CGROUP: &str = "/machine.slice/berth-vms.service";
 
-/// Offsets from the port base.
+/// Port offsets. A listener's port is the machine's base port plus the listener's offset.
 pub const API: u16 = 1;
 pub const DOCKER: u16 = 11;
 pub const RAFT: u16 = 21;
@@ -72,7 +72,8 @@ pub struct Cell {
     /// Address on which each scheduler listens for nodes, keyed by replica id.
     pub schedulers: BTreeMap<String, String>,
     pub api: String,
-    /// Whether at most half of the cluster's hosts use the `switch` network driver. VMs cannot
+    /// Whether a new host may use the `kernel` network driver: true if at most half of the
+    /// cluster's hosts use the `switch` driver. A new host follows the majority because VMs cannot
     /// live-migrate between hosts with different drivers.
     pub suits_kernel_driver: bool,
 }
@@ -178,7 +179,8 @@ impl Plan {
             "tunnel": self.at(STREAMS),
             "own_ports": ([&[berth_node_switch::SSH_PORT], &scheduler_ports[..]].concat()),
         });
-        // Write the node's file last, because its presence marks the machine as a host.
+        // List the node's configuration file last so that it is written last: once it exists, the
+        // machine counts as set up as a host.
         Ok(vec![
             text(Role::Keeper, &keeper)?,
             text(Role::Switch, &switch)?,
@@ -217,7 +219,8 @@ impl Plan {
         json!(config::tls::TlsSection::from(self.tls_files(stem)))
     }
 
-    /// Parses the generated files as the berth processes will.
+    /// Parses the generated configuration files in the same way as the berth processes that will
+    /// read them.
     pub fn parse(&self, files: &Files) -> Result<doctor::Machine> {
         let mut machine = doctor::Machine::default();
         for (role, text) in files {

@@ -74,7 +74,8 @@ pub fn parse_name(text: &str) -> Result<String, String> {
 pub struct DockerContext {
     pub name: String,
     meta: String,
-    /// The CA certificate, client certificate and key, where present, under Docker's file names.
+    /// The CA certificate, client certificate and key, where present, as pairs of Docker's file
+    /// name and the file's content.
     pub tls: Vec<(&'static str, String)>,
     /// URL of the `/v1` API. Set only for an admin.
     api: Option<String>,
@@ -147,7 +148,8 @@ pub fn run(Verb::Create(create): Verb) -> Result<()> {
     Ok(())
 }
 
-/// Sets up the context for the user who runs `berth init`, and for the user who invoked sudo.
+/// Creates an admin Docker context for the user who runs `berth init` and, under sudo, also for
+/// `SUDO_USER`.
 pub(super) fn for_operator(layout: &Layout) {
     let sudo_user = std::env::var("SUDO_USER").ok().filter(|user| user != "root");
     for user in [None].into_iter().chain(sudo_user.map(Some)) {
@@ -260,8 +262,8 @@ impl User {
             ));
         };
         let (uid, gid) = (Uid::from_raw(uid.parse()?), Gid::from_raw(gid.parse()?));
-        // Ignore paths that this user does not own, because `sudo -E` keeps another user's
-        // environment.
+        // Ignore `HOME` and `DOCKER_CONFIG` if this user does not own the path in them, because
+        // `sudo -E` keeps another user's environment.
         let is_own = |path: &PathBuf| {
             let owner = path.ancestors().find_map(|place| fs::metadata(place).ok());
             owner.is_some_and(|metadata| metadata.uid() == uid.as_raw())

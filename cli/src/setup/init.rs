@@ -212,7 +212,8 @@ async fn create_default_volume_store(
 
 async fn print_join_commands(client: &Client, scheduler: &SchedulerConfig) -> Result<()> {
     const PREFIX: &str = "berth-init-";
-    // Revoke the tokens of an earlier `berth init`, because the new tokens reuse their names.
+    // Revoke the join tokens of an earlier `berth init`, because the new join tokens reuse their
+    // names.
     let earlier = pages::all(async |query| client.tokens(&query).await).await?;
     for token in earlier.iter().filter(|token| token.name.starts_with(PREFIX)) {
         client.revoke_token(&token.id).await?;

@@ -83,7 +83,8 @@ async fn set_up(arguments: &Arguments, at: &str, token: &JoinToken) -> Result<()
     let (layout, api) = (&arguments.layout, format!("https://{at}"));
     layout.require_privileges()?;
     let config_file = layout.config(if arguments.scheduler { Role::Scheduler } else { Role::Node });
-    // The token may be single-use, so save the join response until the services are running.
+    // The join token may be single-use, so keep the scheduler's response in a file until the
+    // services are running. An interrupted `berth join` can then resume from the file.
     let response_file = layout.etc().join(format!("joined-{}.json", token.credential.id()));
     let saved_response =
         std::fs::read(&response_file).ok().and_then(|it| serde_json::from_slice(&it).ok());
@@ -158,7 +159,8 @@ async fn set_up(arguments: &Arguments, at: &str, token: &JoinToken) -> Result<()
         return output::line(&format!("this machine is scheduler {}", replica.id));
     }
     init::wait("the node", Role::Node, async || {
-        // A node may query its own host only after the host has registered with the cell.
+        // Use a drain status request to test whether the new host has registered with the cell: a
+        // node's certificate may query its host only after registration.
         client.host_drain(&identity.id).await.map(drop).ok().context("it has not registered yet")
     })
     .await?;
@@ -205,7 +207,8 @@ async fn request_certificate(
     token: &JoinToken,
     directory: &Path,
 ) -> Result<(Identity, TlsFiles, JoinedView)> {
-    // The token may be single-use, so run every local step that can fail before sending it.
+    // The join token may be single-use, so run every local step that can fail before the token is
+    // sent to the scheduler.
     pki::prepare(directory)?;
     let (signing_request, key) = pki::request()?;
     let request = JoinRequest { token: token.credential.reveal(), signing_request };

@@ -28,7 +28,8 @@ use std::time::Duration;
 
 const PORT_BASE: u16 = 7100;
 pub const API_PORT: u16 = PORT_BASE + 1;
-/// Timeout for a service to become ready. Allows for the node, which first boots a guest.
+/// Timeout for a berth service to become ready. It is long because the node service boots a guest
+/// before it is ready.
 const START_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Where an installed berth has its files.

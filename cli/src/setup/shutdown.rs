@@ -1,6 +1,6 @@
-//! The hooks that run when the host is shutting down. berth-shutdown.service requests the cluster's
-//! shutdown policy and waits until the host is empty. berth-vms.service then flushes the VMs that
-//! are left.
+//! The hooks that run when the host is shutting down. berth-shutdown.service asks the cell to apply
+//! the cluster's shutdown policy, and waits until the host runs no VMs. berth-vms.service then
+//! makes any remaining VMs flush their disks and power off.
 
 use super::systemd;
 use crate::daemon::renewal::schedulers_of_node;

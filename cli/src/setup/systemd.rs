@@ -77,8 +77,8 @@ pub fn systemctl(arguments: &[&str]) -> Result<String> {
 }
 
 fn adapt(unit: &str, program: &Path, root: &Path) -> Result<String> {
-    // Reject paths with special characters, because systemd's escaping rules differ between
-    // settings.
+    // Reject paths with special characters instead of escaping them, because systemd's escaping
+    // rules differ between the directives of a unit file.
     let plain = |path: &Path| {
         let is_plain = |it: char| it.is_ascii_alphanumeric() || "/._-+".contains(it);
         let text = path.to_str().filter(|text| text.chars().all(is_plain)).map(str::to_owned);

@@ -47,7 +47,7 @@ pub struct Profile {
 }
 
 impl Profile {
-    /// Path of the profile, relative to the home directory.
+    /// Path of the file with the default connection settings, relative to the home directory.
     pub const FILE: &str = ".config/berth/client.toml";
 
     fn load() -> Result<Profile> {

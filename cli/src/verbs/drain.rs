@@ -67,8 +67,9 @@ async fn wait_for_moves(client: &Client, volumes: &[DrainedVolumeView], format: 
     }
 }
 
-/// Copies the refusal reasons of the initial drain response into the final status. The API reports
-/// a refusal only when a move is requested.
+/// Copies the reasons why volumes cannot be moved from the response that started the drain
+/// (`initial`) into the final drain status. The API reports these reasons only in that first
+/// response.
 fn with_reasons(mut remaining: DrainView, initial: &[DrainedVolumeView]) -> DrainView {
     for volume in remaining.volumes.iter_mut().filter(|volume| volume.to.is_none()) {
         let before = initial.iter().find(|before| before.volume == volume.volume);

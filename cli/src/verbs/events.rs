@@ -65,8 +65,8 @@ fn show(event: &EventView, format: Format) -> Result<()> {
 
 pub fn line(event: &EventView) -> String {
     let what = match (event.phase.as_deref(), &event.detail) {
-        // Print the `created` phase (disk allocated) as `ready`, to distinguish it from the
-        // object's earlier `created` event.
+        // Print a container VM's `created` phase (disk allocated) as `ready`, because the earlier
+        // event that adds the VM to the cell is also printed as `created`.
         (Some("created"), _) => "ready".to_owned(),
         (Some(phase), _) => phase.to_owned(),
         (None, Some(detail)) => format!("{} {detail}", event.what),

@@ -111,8 +111,9 @@ fn label<'a>(target: &'a TargetGroupView, name: &str) -> &'a str {
     target.labels.get(name).map_or("", String::as_str)
 }
 
-/// Returns the URL of every scheduler, so that service discovery survives a scheduler failure.
-/// Prometheus merges duplicate targets.
+/// Returns the URL of every scheduler for Prometheus's service discovery, so that discovery
+/// survives a scheduler failure. All schedulers list the same scrape targets, and Prometheus merges
+/// the duplicates.
 fn discovery_urls(client: &Client, targets: &[TargetGroupView]) -> BTreeSet<String> {
     let schedulers = targets.iter().filter(|target| label(target, "component") == "scheduler");
     let url = |target| label(target, "__scheme__").to_owned() + "://" + &target.targets.concat();
@@ -188,7 +189,8 @@ fn dashboards(directory: &Path, prometheus: &str) -> Result<()> {
     for (name, content) in bundled::DASHBOARDS {
         output::line(&write(&folder.join(name), content)?.display().to_string())?;
     }
-    // A JSON string is a valid YAML scalar.
+    // Quote the values as JSON strings before inserting them into Grafana's YAML files. A JSON
+    // string is a valid YAML scalar.
     let provider =
         bundled::DASHBOARD_PROVIDER.replace(bundled::DASHBOARD_FOLDER, &json!(folder).to_string());
     let source =

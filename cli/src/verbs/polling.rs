@@ -8,7 +8,8 @@ use berth_client::ClientError;
 use std::time::{Duration, Instant};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Allows about a minute of retries, far longer than a leader election takes.
+/// Maximum number of retries while no scheduler is available. They take about a minute, far longer
+/// than a leader election.
 const RETRIES_MAX: u32 = 60;
 
 /// Retries `request` while no scheduler can serve it, until the user's `deadline`. Returns any

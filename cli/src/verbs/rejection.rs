@@ -1,4 +1,5 @@
-//! Adds each host's rejection reason to the error of a rejected write.
+//! When a write fails because no host can take a placement, adds each host's reason to the error
+//! message.
 
 use anyhow::{Result, anyhow};
 use berth_client::ClientError;

@@ -29,8 +29,8 @@ pub fn parse(text: &str) -> Result<Terms, String> {
 
 fn read(text: &str) -> Option<Vec<TermView>> {
     let mut terms = Vec::new();
-    // After a term such as `app=web`, a bare word (`api` in `app=web,api`) is another value of that
-    // term.
+    // Whether the previous selector term accepts more values. After a term such as `app=web`, a
+    // bare word (`api` in `app=web,api`) is another value, not a new term.
     let mut takes_values = false;
     for part in split(text)? {
         let is_plain =

@@ -1,7 +1,8 @@
 //! Warnings about settings that are valid but probably unintended. Warnings go to stderr and do not
 //! affect the exit status.
 //!
-//! An unknown name is not an error, because the host or cluster may be added later.
+//! A setting that names an unknown host or cluster is not an error, because that host or cluster
+//! may be added later.
 
 use berth_cli_base::{pages, progress, units};
 use berth_client::view::{EndpointView, HostView, RuleKindView};
@@ -10,7 +11,7 @@ use berth_model::notation::escape_line;
 use berth_model::volume::{BACKUPS_LABEL, SIZE_MIN};
 use std::collections::BTreeSet;
 
-/// Maximum number of known names listed in a warning.
+/// Maximum number of existing names that a warning about an unknown name lists as alternatives.
 const NAMES_MAX: usize = 8;
 
 pub fn print(warnings: impl IntoIterator<Item = String>) {
@@ -19,8 +20,8 @@ pub fn print(warnings: impl IntoIterator<Item = String>) {
     }
 }
 
-/// Prints the warnings from a name check. A failed check, such as when the caller may not list
-/// hosts, prints nothing.
+/// Prints the warnings about unknown names in a setting. Prints nothing if the names could not be
+/// checked, for example because the caller may not list hosts.
 fn print_found(warnings: Result<Vec<String>, ClientError>) {
     match warnings {
         Ok(warnings) => print(warnings),

@@ -1,6 +1,7 @@
 //! Metrics of migrations and drains: `berth_scheduler_migration*`.
 //!
-//! Guarantees: only the leader counts, so a sum over replicas counts each migration once.
+//! Guarantees: only the Raft leader increments the counters, so a sum over all replicas counts each
+//! migration once.
 
 use prometheus::{
     Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGauge, Opts, Registry, Result,

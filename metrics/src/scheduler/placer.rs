@@ -21,9 +21,10 @@ pub struct PlacerMetrics {
 /// (`told`), or refused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PlacementOutcomes {
-    /// Items that were reserved.
+    /// Number of placement request items for which host capacity was reserved.
     pub held: u64,
-    /// Items that a dry run returned without reserving them.
+    /// Number of placement request items for which a dry run found a host, without reserving
+    /// capacity.
     pub told: u64,
     pub refused: u64,
 }
@@ -65,7 +66,8 @@ impl PlacerMetrics {
     }
 }
 
-/// One owner's share of a gauge that several owners add to. Dropping it subtracts the share.
+/// The amount that one of several components has added to a shared gauge. Dropping this value
+/// subtracts the amount from the gauge.
 #[derive(Debug)]
 pub(super) struct GaugeShare {
     sum: IntGauge,

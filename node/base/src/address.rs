@@ -1,5 +1,5 @@
-//! Detects loopback and link-local addresses, which tenants must not be able to make the host
-//! connect to.
+//! Detects loopback and link-local addresses. The host must not connect to such an address on
+//! behalf of a tenant.
 
 use std::net::IpAddr;
 
@@ -16,7 +16,8 @@ pub fn is_host_or_link_local(host: &str) -> bool {
 }
 
 pub fn is_host_or_link_local_address(address: IpAddr) -> bool {
-    // An IPv4 address may be written as an IPv4-mapped IPv6 address.
+    // Convert an IPv4-mapped IPv6 address to IPv4, so that this spelling cannot bypass the IPv4
+    // checks.
     let address = address.to_canonical();
     let link_local = match address {
         IpAddr::V4(address) => address.is_link_local(),

@@ -1,14 +1,15 @@
-//! The wall clock and the lease clock. The node reads them only through this module.
+//! The wall clock, and the time since boot that leases are measured in. The node reads both clocks
+//! only through this module.
 //!
 //! Wall-clock times are Unix milliseconds, as in the node's reports and stored records. Other
-//! durations come from the runtime's timers, which are monotonic.
+//! durations come from the async runtime's timers, which are monotonic.
 
 use berth_model::Timestamp;
 use std::time::{SystemTime, UNIX_EPOCH};
 use std::{fs, io};
 
-/// Milliseconds since this host booted. Unlike timers, this clock advances while the host is
-/// suspended, as leases require.
+/// Milliseconds since this host booted (`CLOCK_BOOTTIME`). Unlike the runtime's timers, this clock
+/// advances while the host is suspended, so that a lease also expires during a suspend.
 pub fn since_boot_ms() -> u64 {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
     time.tv_sec.unsigned_abs() * 1000 + time.tv_nsec.unsigned_abs() / 1_000_000

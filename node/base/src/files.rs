@@ -4,7 +4,8 @@ use std::fs;
 use std::io::{self, Read as _, Write as _};
 use std::path::Path;
 
-/// Maximum size of a record file in bytes, far larger than any record that berth writes.
+/// Maximum size in bytes of a file read by [`read_bounded`]. Far larger than any metadata file that
+/// berth writes.
 const MAX_RECORD: u64 = 16 << 20;
 
 /// Reads a small file with a size limit, because its contents are untrusted.

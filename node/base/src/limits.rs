@@ -6,14 +6,15 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Limits {
-    /// The maximum number of open streams, 1 to 65,536.
+    /// The maximum number of streams open to this node for operations such as `exec`, `logs` and
+    /// image transfers, 1 to 65,536.
     pub streams: usize,
     /// The maximum number of concurrent image loads from archives, 1 to 64. The same limit applies
     /// separately to pulls from registries.
     pub image_loads: usize,
-    /// The maximum size of an archive, and of its decompressed content, in MiB.
+    /// The maximum size of an image archive to load, and of its decompressed content, in MiB.
     pub archive_mib: u64,
-    /// The maximum output that one run may store on its datastore, in MiB.
+    /// The maximum size of the container output that one run may log to its datastore, in MiB.
     pub log_mib: u64,
     /// How long unused images and layers are retained, in seconds, 60 to 31,536,000.
     pub image_grace_seconds: u64,

@@ -8,8 +8,8 @@ pub fn nic_socket_directory(run_directory: &Path) -> PathBuf {
     run_directory.join("jail/nics")
 }
 
-/// Returns the tap name for the id `word`: `b0` and the first 12 digits, because interface names
-/// are limited to 15 bytes.
+/// Returns the name of the tap device for the NIC with the id `word`: `b0` and the first 12 digits
+/// of the id, because interface names are limited to 15 bytes.
 pub fn tap_name(word: &str) -> String {
     format!("b0{}", word.get(..12).unwrap_or(word))
 }

@@ -43,7 +43,8 @@ pub fn header(disk: &Path) -> io::Result<Header> {
     Ok(Header {
         size: Bytes(u64::from_be_bytes(field(24)?)),
         stands_alone: field(8)? == [0; 8],
-        // `nb_snapshots` is the 32-bit field at offset 60.
+        // The qcow2 header's `nb_snapshots` is the 32-bit field at offset 60: the last 4 of the 8
+        // bytes read at offset 56.
         has_snapshots: field(56)?[4..] != [0; 4],
     })
 }

@@ -1,6 +1,6 @@
-//! Small state files that the node's session with the leader saves for the node's next start. They
-//! store the highest applied assignment generation, which protects against a stale leader, and the
-//! cell's scheduler addresses.
+//! Small files in which a node saves state from its session with the leader, for use after the node
+//! restarts. They store the cell's scheduler addresses, and the sequence number (generation) of the
+//! newest applied assignment, so that the node can refuse an older assignment from a stale leader.
 //!
 //! Files are replaced atomically, in the background, shortly after a change. The delay is safe:
 //! after a power loss, no VM is running that an old assignment could duplicate.

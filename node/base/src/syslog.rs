@@ -8,13 +8,14 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct SyslogOptions {
-    /// The local and link-local servers that containers may use, in the syntax of
-    /// `--log-opt syslog-address`: `unix:///dev/log`, `udp://127.0.0.1:514`. Other servers need not
-    /// be listed.
+    /// The syslog servers on this host or at link-local addresses that containers may use, in the
+    /// syntax of `--log-opt syslog-address`: `unix:///dev/log`, `udp://127.0.0.1:514`. Servers at
+    /// other addresses are allowed without being listed.
     pub servers: Vec<String>,
 }
 
-/// The error for a local or link-local server that the options do not list.
+/// The error for a container that requests a syslog server on this host or at a link-local address,
+/// unless the node's `syslog.servers` lists that server.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "syslog server {0} is on the host itself or at a link-local address; choose another server, or \
@@ -39,8 +40,8 @@ impl SyslogOptions {
         self.servers.contains(&url(server))
     }
 
-    /// Rejects a server that is not in `servers` if its address is local or link-local without DNS
-    /// resolution. Other host names are checked when they are resolved for a connection.
+    /// Rejects a syslog server that is on this host or link-local, unless `servers` lists it. Does
+    /// not resolve host names: their addresses are checked later, when the connection is made.
     pub fn check(&self, server: &SyslogServer) -> Result<(), NearServer> {
         let is_local = match server {
             SyslogServer::Unix(_) => true,

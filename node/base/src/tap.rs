@@ -1,5 +1,5 @@
-//! Tap devices. A tap disappears when the last process closes it, so it needs no clean-up.
-//! The switch brings it up and connects it.
+//! Tap devices. A tap disappears when the last process closes it, so it needs no clean-up. This
+//! module only opens taps; berth's switch process brings them up and connects them to a network.
 
 use crate::readiness::register;
 use rustix::ioctl::{IntegerSetter, Opcode, Updater, ioctl, opcode};
@@ -50,8 +50,8 @@ pub fn open(name: &str, vnet_hdr: bool) -> io::Result<OwnedFd> {
 
 /// Filters `names` to the network interfaces that exist. Needs no privileges.
 ///
-/// Call this before an ioctl. For each unknown name in an ioctl, the kernel runs modprobe twice and
-/// waits for it.
+/// Call this before passing interface names to an ioctl. An ioctl on an interface that does not
+/// exist is slow, because the kernel runs modprobe twice and waits for it.
 pub fn existing(names: impl IntoIterator<Item = String>) -> io::Result<Vec<String>> {
     let mut names = names.into_iter().peekable();
     if names.peek().is_none() {

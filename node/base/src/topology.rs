@@ -33,13 +33,13 @@ pub struct Topology {
 pub struct Node {
     /// The kernel's id for the NUMA node.
     pub id: u16,
-    /// The node's CPUs that this process may run on, in ascending order.
+    /// The NUMA node's CPUs that this process may run on, in ascending order.
     pub processors: Vec<usize>,
     pub memory: Bytes,
 }
 
 impl Node {
-    /// Whether the node has both CPUs and memory, so that a container VM can be bound to it.
+    /// Whether the NUMA node has both CPUs and memory, so that a container VM can be bound to it.
     pub fn can_bind(&self) -> bool {
         !self.processors.is_empty() && self.memory > Bytes::ZERO
     }
@@ -82,14 +82,16 @@ impl Topology {
     }
 }
 
-/// Counts physical cores and hardware threads. The threads of one core list the same siblings.
+/// Counts physical cores and hardware threads. All threads of one core have the same
+/// `thread_siblings_list` in sysfs, so the number of distinct lists is the number of cores.
 fn processors(directory: &Path) -> io::Result<(u32, u32)> {
     let Some(online) = read(&directory.join("online"))? else { return Ok((0, 0)) };
     let online = numbers(&online)?;
     let mut cores = BTreeSet::new();
     for number in &online {
         let siblings = directory.join(format!("cpu{number}/topology/thread_siblings_list"));
-        // Some virtual machines expose no topology. Each thread then counts as a core.
+        // If the host is itself a virtual machine, sysfs may not list sibling threads. Each
+        // hardware thread then counts as a core.
         cores.insert(read(&siblings)?.unwrap_or_else(|| number.to_string()));
     }
     let count = |length| u32::try_from(length).unwrap_or(u32::MAX);
@@ -106,8 +108,8 @@ fn read(path: &Path) -> io::Result<Option<String>> {
 }
 
 fn numbers(list: &str) -> io::Result<Vec<usize>> {
-    // The limit exceeds any kernel's CPU and NUMA node numbers, and bounds the memory that parsing
-    // one list allocates.
+    // Ignore numbers from 65,536 up. No kernel numbers its CPUs or NUMA nodes that high, and the
+    // cap bounds the memory needed to expand a range.
     numbers_below(list, 1 << 16)
 }
 

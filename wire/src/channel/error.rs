@@ -12,8 +12,9 @@ pub enum Full {
 /// An error that interrupts or ends the channel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChannelError {
-    /// The stream lost sync. A host must reconnect, or call `reconnected` with a new nonce on the
-    /// same pipe. A guest need not act, because the channel notifies the host.
+    /// The byte stream was corrupt or violated the protocol, so the handshake must be repeated. A
+    /// host must reconnect, or call `reconnected` with a new nonce on the same pipe. A guest need
+    /// not act, because its endpoint sends the host a `Lost` frame.
     #[error("the channel is out of sync; the host must repeat the handshake")]
     OutOfStep,
     #[error("the guest has lost the state of this channel; it is not the same guest as before")]

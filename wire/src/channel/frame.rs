@@ -16,7 +16,8 @@
 //! Guarantees: the decoder never panics on any input, and buffers at most one frame in addition to
 //! the most recently pushed bytes.
 
-/// Frame magic. Contains no zero byte, so that the zero filler never looks like a frame.
+/// The first bytes of every frame. None is zero, so that the run of zero bytes sent before a Hello
+/// never looks like the start of a frame.
 const MAGIC: [u8; 4] = [0xb7, b'c', b'h', 0x1a];
 pub(super) const HEADER: usize = 32;
 /// Maximum payload of a frame. With its header, a frame fits in one buffer of the guest's
@@ -30,14 +31,16 @@ const HELLO_REPLY: usize = 29;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Hello {
-    /// Random value, new for each connection.
+    /// Random value, new for each handshake. The guest's reply echoes it, so that the host can
+    /// ignore replies to earlier Hellos.
     pub nonce: u64,
     /// Identifies the host endpoint across reconnects. Equals the nonce of the endpoint's first
     /// Hello.
     pub incarnation: u64,
-    /// Next sequence number that the host expects. Meaningless in the host's first Hello.
+    /// Sequence number of the next chunk that the host expects from the guest. Meaningless in the
+    /// host's first Hello.
     pub expected: u64,
-    /// Acknowledges all chunks with lower sequence numbers.
+    /// The host acknowledges all of the guest's chunks whose sequence numbers are below this value.
     pub taken: u64,
     pub protocol_min: u16,
     pub protocol_max: u16,
@@ -46,12 +49,12 @@ pub(super) struct Hello {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct HelloReply {
     pub nonce: u64,
-    /// Whether the host endpoint is new to the guest, which has therefore reset its receive
-    /// sequence number.
+    /// True if this is the first Hello that the guest has received from this host end. The guest
+    /// has then reset `expected` to 0.
     pub fresh: bool,
-    /// Next sequence number that the guest expects.
+    /// Sequence number of the next chunk that the guest expects from the host.
     pub expected: u64,
-    /// The sequence number that the guest will send first.
+    /// Sequence number of the first chunk that the guest will send after this handshake.
     pub sends_from: u64,
     pub protocol_min: u16,
     pub protocol_max: u16,
@@ -183,7 +186,8 @@ fn sums(payload: &[u8]) -> [u64; 2] {
             ordered = ordered.wrapping_add(plain);
         )*};
     }
-    // Unrolled by hand: the guest agent is optimised for size, and a jump is expensive under TCG.
+    // The summing loop is unrolled by hand: the guest agent is compiled for size, so the compiler
+    // would not unroll it, and a jump is expensive under QEMU's software emulation (TCG).
     let (blocks, words) = words.as_chunks::<8>();
     for [a, b, c, d, e, f, g, h] in blocks {
         add!(a b c d e f g h);
@@ -288,8 +292,8 @@ impl Decoder {
     pub fn next(&mut self, mode: Mode) -> Result<Option<Frame>, Damaged> {
         loop {
             let bytes = &self.buffer[self.start..];
-            // Fast path for zero filler between frames, which is also most of the input during
-            // resynchronization.
+            // Skip a run of zero bytes in one step. The host sends such a run before each Hello, so
+            // zeros are most of the input during resynchronization.
             if bytes.first() == Some(&0) {
                 self.start += bytes.iter().take_while(|byte| **byte == 0).count();
                 continue;

@@ -47,16 +47,16 @@ pub const TO_HOST_MESSAGE_MAX: usize = 128 << 10;
 
 /// Flow-control window towards the guest: the limit on unacknowledged data, in [`cost`] units.
 const TO_GUEST_WINDOW: usize = 4 << 20;
-/// Flow-control window towards the host. Small, because a host may have a thousand untrusted
-/// guests.
+/// Flow-control window towards the host: the limit on a guest's unacknowledged data. Small, because
+/// a host may have to buffer this much for each of a thousand untrusted guests.
 const TO_HOST_WINDOW: usize = 256 << 10;
 
-/// First guest protocol version (see `berth_model::guest`) that supports the cheaper sum-based
-/// checksum for data frames (see `frame`).
+/// First guest protocol version (see `berth_model::guest`) in which data frames may be checksummed
+/// with running sums, which are cheaper than a CRC of the payload (see `frame`).
 const SUMS_SINCE: u16 = 4;
 
-/// Returns a chunk's cost against the flow-control window: its length plus a fixed overhead, so
-/// that a flood of empty messages is bounded too.
+/// Returns how much of the flow-control window one frame's payload uses: its length plus a fixed
+/// overhead, so that the window also bounds a flood of empty messages.
 const fn cost(payload: usize) -> usize {
     payload + 64
 }

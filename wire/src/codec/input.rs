@@ -1,9 +1,10 @@
 //! A serde deserializer for bincode's standard configuration. It delegates each scalar to bincode.
 //!
-//! bincode's own deserializer allocates a string before checking that the input is long enough. The
-//! only guard is a limit given as a type parameter, so a limit that scales with the input size
-//! would instantiate every message's decoder once per size class. This deserializer first borrows
-//! strings from the input, which needs no limit. A property test checks that both decode alike.
+//! bincode's own deserializer allocates a string before checking that the input is long enough. Its
+//! only guard is a size limit given as a type parameter, so scaling that limit with the input size
+//! would compile every message's decoder once per limit value. This deserializer first borrows
+//! strings from the input, which needs no limit. A property test checks that the two deserializers
+//! give the same results.
 
 use bincode::error::{AllowedEnumVariants, DecodeError};
 use bincode::{BorrowDecode, config};
@@ -47,8 +48,8 @@ macro_rules! scalars {
     )*};
 }
 
-/// Generates the methods for sequences without an encoded length, whose item count comes from the
-/// type.
+/// Generates the `Deserializer` methods for fixed-length sequences, such as tuples and structs.
+/// Their item count comes from the type and is not encoded.
 macro_rules! items {
     ($($method:ident($($name:ident: $kind:ty),*) => $left:expr,)*) => {$(
         fn $method<V: Visitor<'de>>(self, $($name: $kind,)* visitor: V) -> Result<V::Value> {
@@ -190,7 +191,8 @@ impl<'de> SeqAccess<'de> for Items<'_, 'de> {
             return Ok(None);
         }
         self.remaining -= 1;
-        // Use `match`, because `map` and `?` would be monomorphized once more for each field type.
+        // Use `match` to keep the binary small: `Result::map` and `?` would each add a generic
+        // instantiation for every field type.
         match seed.deserialize(&mut *self.input) {
             Ok(value) => Ok(Some(value)),
             Err(error) => Err(error),

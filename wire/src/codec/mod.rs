@@ -103,7 +103,7 @@ mod tests {
     #[test]
     fn overstated_string_length_in_large_message_is_rejected() {
         let mut bytes = encode(&["a".repeat(1 << 20), String::new()].to_vec());
-        // Replace the length of the last string with 100 MiB.
+        // Overwrite the last string's encoded length, so that it falsely claims 100 MiB.
         bytes.pop();
         bytes.push(252);
         bytes.extend_from_slice(&(100_u32 << 20).to_le_bytes());
@@ -115,8 +115,8 @@ mod tests {
         #[test]
         fn arbitrary_bytes_decode_or_fail_without_panic(bytes: Vec<u8>) {
             if let Ok(value) = decode::<Sample>(&bytes, 1000) {
-                // bincode accepts several encodings of the same number, so compare values instead
-                // of bytes.
+                // bincode accepts several encodings of the same number, so re-encoding may not
+                // reproduce the input bytes. Compare the decoded values instead.
                 proptest::prop_assert_eq!(decode::<Sample>(&encode(&value), 1000).unwrap(), value);
             }
             proptest::prop_assert!(decode::<Vec<Vec<String>>>(&bytes, 0).is_err() || bytes.is_empty());

@@ -37,8 +37,8 @@ pub fn write_new(path: &Path, content: &[u8], mode: u32) -> Result<(), PkiError>
         Err(error) => return Err(file_error("create", path)(error)),
     };
     file.write_all(content).and_then(|()| file.sync_all()).map_err(|error| {
-        // Remove the partial file, which would block the next attempt. Ignore a failure to remove
-        // it, so that the write error is reported.
+        // Remove the partly written file, because a retry would refuse to overwrite it. Ignore a
+        // failure to remove it, so that the write error is reported.
         let _ = remove(path);
         file_error("write", path)(error)
     })

@@ -31,7 +31,8 @@ use crate::tls::TlsFiles;
 
 const CERTIFICATE_FILE: &str = "ca.pem";
 const KEY_FILE: &str = "ca.key";
-/// Exists during a rotation: the new CA's certificate, cross-signed by the old CA.
+/// Name of the file that holds the new CA's certificate, cross-signed by the old CA. The file
+/// exists only during a CA rotation.
 const CROSS_FILE: &str = "ca-cross.pem";
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// Validity of the CA certificate, in days.
@@ -92,8 +93,8 @@ pub struct Authority {
     trusted_pem: String,
     /// The CA certificate that matches the key in `issuer`.
     own_pem: String,
-    /// The cross-signed CA certificate. During a rotation it is appended to issued certificates,
-    /// for peers that trust only the old CA.
+    /// The new CA's certificate, cross-signed by the old CA. During a CA rotation it is appended to
+    /// each issued certificate, so that peers that trust only the old CA accept that certificate.
     cross_pem: Option<String>,
     certificate_path: PathBuf,
     issuer: Issuer<'static, KeyPair>,
@@ -115,14 +116,15 @@ impl Authority {
         files::create_folder(dir)?;
         let key = KeyPair::generate()?;
         let own_pem = authority_params(cell, 1).self_signed(&key)?.pem();
-        // Write the key first, because `ca.pem` without its key would look like a complete CA.
+        // Write the key before `ca.pem`. Otherwise an interruption could leave a `ca.pem` that
+        // looks like a complete CA but has no key.
         let key_path = dir.join(KEY_FILE);
         files::write_new(&key_path, key.serialize_pem().as_bytes(), files::PRIVATE)?;
         let certificate_path = dir.join(CERTIFICATE_FILE);
         let written = files::write_new(&certificate_path, own_pem.as_bytes(), files::PUBLIC);
         written.inspect_err(|_| {
-            // `ca.pem` may already exist, with its key stored elsewhere. Do not leave a mismatched
-            // key next to it.
+            // Writing `ca.pem` fails if another CA's certificate is already there, with its key
+            // stored elsewhere. Remove the new key, which would not match that certificate.
             let _ = files::remove(&key_path);
         })?;
         Self::load(dir)
@@ -189,8 +191,8 @@ impl Authority {
         self.certify_as_of(identity, names, key, since_epoch(), self.issued_days)
     }
 
-    /// Issues a certificate that records `issued` as its issue time, which revocations are compared
-    /// with.
+    /// Issues a certificate that records `issued` as its issue time. A revocation applies to the
+    /// certificate if its cutoff is at or after that time.
     fn certify_as_of(
         &self,
         identity: &Identity,
@@ -254,8 +256,9 @@ pub fn request() -> Result<(String, String), PkiError> {
     Ok((request.pem()?, key.serialize_pem()))
 }
 
-/// Creates `dir` if necessary and checks that it is writable. Call this before using a join token
-/// to obtain a certificate that will be stored in `dir`.
+/// Creates `dir` if necessary and checks that it is writable. Call this before sending a join
+/// token, which may be single-use, so that the certificate received in exchange can be stored in
+/// `dir`.
 pub fn prepare(dir: &Path) -> Result<(), PkiError> {
     files::create_folder(dir)?;
     let probe_file = dir.join("trial");
@@ -283,7 +286,7 @@ pub fn store_credentials(
 }
 
 /// Returns the parameters of a CA certificate. `path_length` is the number of intermediate CAs
-/// allowed below it; a rotation needs one.
+/// allowed below this CA. A CA rotation needs 1, because the old CA cross-signs the new CA.
 fn authority_params(cell: &str, path_length: u8) -> CertificateParams {
     let mut params = CertificateParams::default();
     let mut name = DistinguishedName::new();
@@ -340,7 +343,7 @@ pub(crate) fn cell_of_authority(certificate: &CertificateDer<'_>) -> Option<Stri
 fn set_validity(params: &mut CertificateParams, days: u32) {
     let epoch = date_time_ymd(1970, 1, 1);
     let now = since_epoch();
-    // Backdate by a day, because a peer's clock may be behind.
+    // Start the certificate's validity one day in the past, because a peer's clock may be behind.
     params.not_before = epoch + now.saturating_sub(DAY);
     params.not_after = epoch + now + DAY * days;
 }

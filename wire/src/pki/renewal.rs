@@ -14,8 +14,8 @@ use std::time::Duration;
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 impl Authority {
-    /// Renews `earlier` for the key in `request`. The caller must have verified `earlier`, and that
-    /// `request` comes from its subject.
+    /// Issues a renewal of the certificate `earlier` for the key in the signing request `request`.
+    /// The caller must have verified `earlier`, and that the subject of `earlier` sent the request.
     pub fn renew(&self, earlier: &CertificateDer<'_>, request: &str) -> Result<String, PkiError> {
         let request = CertificateSigningRequestParams::from_pem(request)?;
         let peer = Peer::from_certificate(earlier).map_err(|_| PkiError::NotRenewable)?;
@@ -26,7 +26,8 @@ impl Authority {
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
         let validity = parsed.validity();
         let seconds = validity.not_after.timestamp() - validity.not_before.timestamp();
-        // Subtract the day by which certificates are backdated.
+        // The validity period of a certificate starts one day before it is issued. Subtract that
+        // day to get the lifetime that was requested.
         let days = (seconds.unsigned_abs() / DAY.as_secs()).saturating_sub(1);
         let days = u32::try_from(days).unwrap_or(ISSUED_DAYS).clamp(1, ISSUED_DAYS);
         let issued = Duration::from_millis(peer.issued_at_ms);

@@ -26,8 +26,9 @@ use std::path::Path;
 pub fn begin(dir: &Path) -> Result<Authority, PkiError> {
     let old = Authority::load(dir)?;
     let known = certificates(&old.trusted_pem);
-    // Refuse to start another rotation only if the newest CA has its key. A newer CA without a key
-    // was left by an interrupted rotation, and is replaced.
+    // Refuse if a CA rotation is already under way: `ca.pem` lists two CAs, and `ca.key` belongs to
+    // the newer CA. If `ca.key` still belongs to the older CA, an earlier `begin` was interrupted,
+    // so replace the CA that it added.
     if known.len() > 1 && known.last() == Some(&old.own_pem.as_str()) {
         return Err(PkiError::Rotating(dir.to_owned()));
     }

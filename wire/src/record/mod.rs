@@ -24,7 +24,8 @@ pub const HEADER: usize = 32;
 /// Largest payload of one record, in bytes.
 pub const PAYLOAD_MAX: usize = 64 << 10;
 
-/// Record magic. Contains no zero byte, so that a hole in the file never looks like a record.
+/// The first bytes of every log record. None is zero, so that a hole in the file never looks like a
+/// record.
 const MAGIC: [u8; 4] = [0xb7, b'l', b'o', 0x1a];
 
 /// Which stream a record belongs to.
@@ -128,8 +129,9 @@ pub struct RecordReader {
     /// Sequence number of the next record. `None` until the first record if the reader started
     /// mid-log.
     expected_sequence: Option<u64>,
-    /// Corruption at `buffer[start]` that is not reported yet, because more input may show that it
-    /// is only a torn write that was then repeated.
+    /// Invalid data at `buffer[start]` that is not reported as an error yet. More input may show
+    /// that a full disk cut a write short and the hypervisor repeated it, which the reader can
+    /// repair.
     suspected_damage: Option<Damage>,
     failed: Option<RecordError>,
 }
@@ -184,14 +186,14 @@ impl RecordReader {
     }
 
     /// Returns the number of buffered bytes after the last complete record. At the end of a log,
-    /// this is its torn tail.
+    /// these bytes are a partly written final record.
     pub fn pending(&self) -> usize {
         self.buffer.len() - self.start
     }
 
-    /// Like [`Self::next`], for use after the end of the input. `None` means the end of the log,
-    /// ignoring a torn tail. Suspected corruption that only more input could have resolved is
-    /// reported as an error.
+    /// Like [`Self::next`], for use once the whole log has been pushed. `None` means the end of the
+    /// log; a partly written final record is ignored. Invalid data for which `next` would wait for
+    /// more input is reported as an error.
     pub fn last(&mut self) -> Result<Option<Record>, RecordError> {
         let next = self.next()?;
         if next.is_some() {
@@ -200,8 +202,9 @@ impl RecordReader {
         if let Some(damage) = self.suspected_damage {
             return Err(RecordError { offset: self.offset, damage });
         }
-        // A torn header may claim a length that exceeds the remaining input, so look for a
-        // rewritten copy of the record after that header.
+        // The remaining bytes look like an incomplete record. They may instead be the header of a
+        // write that was cut short and then repeated, so search for a complete copy of the record
+        // after that header.
         let repaired =
             self.expected_sequence.map(|expected| repair(&self.buffer[self.start..], expected));
         if let Some(Repaired::Behind(repeated)) = repaired {
@@ -293,8 +296,8 @@ fn first_record_header(
 }
 
 impl Damage {
-    /// Returns whether a write that was torn by a full disk and then repeated could cause this
-    /// corruption. See `repair`.
+    /// Returns whether this kind of corruption can result from a write that a full disk cut short
+    /// and that the hypervisor then repeated. See `repair`.
     fn may_be_a_repeated_write(self) -> bool {
         match self {
             Damage::NoMagic | Damage::TooLong(_) | Damage::Checksum => true,

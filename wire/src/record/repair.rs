@@ -18,10 +18,11 @@
 
 use super::{HEADER, MAGIC, PAYLOAD_MAX, RecordHeader};
 
-/// Maximum length of duplicated data. A guest writes up to 32 KiB at once, and a write may be torn
-/// twice.
+/// Maximum number of bytes that can appear twice in a log because a partial write was repeated. A
+/// guest writes up to 32 KiB at once, and the same write may fail partway twice.
 pub const REPEATED_MAX: usize = 64 << 10;
-/// Number of buffered bytes after which a repair fails instead of waiting for more input.
+/// Once this many bytes are buffered without the expected log record being found, the repair fails
+/// instead of waiting for more input.
 const WINDOW: usize = REPEATED_MAX + 2 * (HEADER + PAYLOAD_MAX);
 /// Maximum number of bytes to checksum per repair attempt. A hostile guest can write any number of
 /// fake record headers.
@@ -30,14 +31,16 @@ const CHECKSUM_BUDGET: usize = 8 << 20;
 /// The result of a repair attempt.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Repaired {
-    /// The complete record follows this many bytes of duplicated data.
+    /// An intact copy of the expected log record starts after this many bytes, which a partial
+    /// write left behind.
     Behind(usize),
-    /// The record contains `repeated` duplicated bytes, starting at offset `at`.
+    /// The expected log record is intact once `repeated` duplicated bytes are removed at offset
+    /// `at` within the record.
     Within {
         at: usize,
         repeated: usize,
     },
-    /// More input is needed to decide.
+    /// More of the log must be read to decide whether the record can be recovered.
     NotYet,
     Never,
 }
@@ -65,8 +68,8 @@ fn find_after_duplicate(bytes: &[u8], expected: u64, budget: &mut usize) -> Opti
         else {
             continue;
         };
-        // Skip an incomplete candidate record: either more input will complete it, or it is also
-        // torn and another copy follows.
+        // Skip a copy of the record that extends past the buffered bytes. Either more input will
+        // complete it, or its write also failed partway and another copy follows.
         let Some(payload) = rest.get(HEADER..header.total_length()) else { continue };
         spend(budget, header.total_length())?;
         if header.matches_checksum(&[payload]) {
@@ -79,14 +82,16 @@ fn find_after_duplicate(bytes: &[u8], expected: u64, budget: &mut usize) -> Opti
 fn find_around_duplicate(bytes: &[u8], expected: u64, budget: &mut usize) -> Option<Repaired> {
     let header = RecordHeader::of(bytes).filter(|header| header.sequence == expected)?;
     let record_length = header.total_length();
-    // The position of the next record's header gives the number of duplicated bytes.
+    // The next record's header is displaced by the duplicated bytes, so its distance from the
+    // expected position gives their number.
     let repeated = (1..=REPEATED_MAX).find(|repeated| {
         let next = bytes.get(record_length + repeated..).and_then(RecordHeader::of);
         next.is_some_and(|next| next.sequence == expected.wrapping_add(1))
     })?;
-    // The write was torn somewhere in a stretch of bytes that equal the bytes `repeated` positions
-    // later. Removing the duplicate anywhere in such a stretch gives the same payload, so try each
-    // stretch once.
+    // Find the offset at which the write was cut short and restarted. The bytes just before that
+    // offset appear again `repeated` positions later, so look for runs of such matching bytes.
+    // Cutting out the duplicate anywhere in one run gives the same payload, so test the checksum
+    // once per run.
     let (mut run, mut tried) = (0, false);
     for at in HEADER..=record_length {
         if bytes[at - 1] != bytes[at - 1 + repeated] {

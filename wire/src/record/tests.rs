@@ -136,10 +136,12 @@ proptest! {
         let mut found = Vec::new();
         let (mut at, mut torn_before) = (0, 0);
         for (length, torn, tear) in writes.iter().cycle() {
-            // The guest agent writes the exit record in a separate write.
+            // End the simulated write before the exit record, because the guest agent writes that
+            // record separately.
             let end = (at + length).min(if at < exit { exit } else { encoded.len() });
             let torn = at + torn.index(end - at);
-            // Skip the cases that `repair` documents as unrepairable.
+            // Do not simulate a partial write at positions that the `repair` module documents as
+            // unrepairable.
             let record = boundaries.iter().rposition(|boundary| *boundary <= torn).unwrap();
             let boundary = boundaries[record];
             let is_unrepairable = boundary < at && torn < boundary + HEADER

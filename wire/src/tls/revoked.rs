@@ -10,12 +10,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// Revocations, keyed by subject (`role/id`). Certificates issued at or before the value, in Unix
-/// milliseconds, are revoked.
+/// Maps a certificate subject (`role/id`) to a cutoff time in Unix milliseconds. The subject's
+/// certificates issued at or before the cutoff are revoked.
 pub type Revoked = BTreeMap<String, u64>;
 
 pub(super) fn is_revoked(revoked: &Revoked, peer: &Peer) -> bool {
-    // Most cells have no revocations, so check for that before formatting the map key.
+    // Most cells have no revocations, so test for an empty map first and avoid formatting the
+    // lookup key.
     !revoked.is_empty()
         && revoked
             .get(&format!("{}/{}", peer.identity.role, peer.identity.id))
@@ -34,8 +35,8 @@ impl RevocationCheck {
         is_revoked(&self.revoked.borrow(), &self.peer)
     }
 
-    /// Returns whether a revocation since the last check covers the peer. Very cheap if the
-    /// revocations have not changed.
+    /// Returns whether the set of revocations has changed since the last call and includes the
+    /// peer's certificate. Very cheap if the set has not changed.
     pub fn is_newly_revoked(&mut self) -> bool {
         self.revoked.has_changed().unwrap_or(false)
             && is_revoked(&self.revoked.borrow_and_update(), &self.peer)
@@ -48,7 +49,8 @@ impl RevocationCheck {
                 return;
             }
         }
-        // The sender was dropped, so no revocation can arrive.
+        // The sender of the revocation updates was dropped, so the peer's certificate can never
+        // become revoked.
         std::future::pending().await
     }
 }

@@ -101,7 +101,8 @@ fn certificate_is_due_for_renewal_in_last_30_days() {
     let mut pki = pki("cell-1");
     pki.authority = pki.authority.issuing_for(40);
     let node = pki.tls(Role::Node, "n1");
-    // The expiry time is truncated to whole seconds.
+    // Add one second, because a certificate's expiry time is truncated to whole seconds and its
+    // issue time is not.
     assert_eq!((node.expires_at_ms() + 1000 - node.issued_at_ms()) / DAY, 40);
     let before = |days: u64| node.days_to_renew(node.expires_at_ms() - days * DAY);
     assert_eq!([before(30), before(29), before(0)], [None, Some(29), Some(0)]);
@@ -141,7 +142,8 @@ async fn client_with_wrong_role_is_rejected() {
     assert!(client_result.is_err());
 }
 
-/// The CA is the same, so only the cell in the identity distinguishes the peers.
+/// The verifier trusts the CA that issued the certificate, so only the cell name in the
+/// certificate's identity can cause the rejection.
 #[tokio::test]
 async fn peer_from_another_cell_is_rejected_despite_same_ca() {
     let pki = pki("cell-1");
@@ -172,8 +174,8 @@ async fn client_without_certificate_is_rejected() {
     let dial = async {
         let tcp = TcpStream::connect(address).await.unwrap();
         let name = ServerName::IpAddress(address.ip().into());
-        // This also shows that standard clients, which verify the IP address, accept berth's
-        // certificates.
+        // The client's side of the handshake succeeds, which also shows that a standard TLS client
+        // that verifies the server's IP address accepts berth's certificates.
         tokio_rustls::TlsConnector::from(Arc::new(config)).connect(name, tcp).await.unwrap()
     };
     let accept = async {

@@ -82,7 +82,8 @@ impl Trust {
             roots,
             provider: provider.clone(),
             client_chain,
-            // A client without a certificate receives no revocations.
+            // Use an empty set of revoked certificates that never changes: the cell does not send
+            // revocations to clients without a certificate.
             revoked: watch::channel(Arc::default()).1,
         };
         let mut config = ClientConfig::builder_with_provider(provider)

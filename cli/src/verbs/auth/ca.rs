@@ -160,7 +160,8 @@ fn require_authority(directory: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Rejects at issue time an id that TLS peers could not parse as a replica number or host id.
+/// Validates `--id` before a certificate is issued: TLS peers must be able to parse the id as the
+/// replica number or host id that `role` requires.
 fn check_id(role: RoleName, id: &str) -> Result<()> {
     match role {
         RoleName::Scheduler => id

@@ -93,7 +93,8 @@ pub async fn run(verb: Verb) -> Result<()> {
     }
 }
 
-/// Returns the revocation cutoff that spares the certificate in `file`: 1 ms before its issue time.
+/// Returns the time 1 ms before the certificate in `file` was issued. Revoking all certificates
+/// issued up to that time leaves this certificate valid.
 fn cutoff_before_certificate(file: &Path, role: RoleName, id: &str) -> Result<u64> {
     let Peer { identity, issued_at_ms } = read_peer(file).context("nothing was revoked")?;
     let subject = Identity::new(identity.cell.as_str(), role.role(), id);

@@ -87,8 +87,8 @@ impl Create {
     fn request(&self) -> Result<TokenRequest> {
         let grant = match (self.join, self.role) {
             (None, Some(role)) => {
-                // clap does not enforce `requires = "join"` when `--role`, which conflicts with
-                // `--join`, is present.
+                // Check here that the join-only flags are absent: clap skips their `requires =
+                // "join"` if `--role` is present, because `--role` conflicts with `--join`.
                 ensure!(
                     self.uses.is_none() && self.host.is_none() && self.replica.is_none(),
                     "--uses, --host and --replica require --join"

@@ -130,8 +130,9 @@ pub async fn run(verb: Verb) -> Result<()> {
     }
 }
 
-/// Repeats a membership request until the change is complete. The request is idempotent, and the
-/// scheduler that first received it may be the replica being removed.
+/// Repeats a request to change the Raft membership until the change is complete. Repeating is safe
+/// because the request is idempotent, and necessary because the scheduler that first received it
+/// may be the replica being removed.
 async fn change(
     how: &ChangeArguments,
     failure: &str,

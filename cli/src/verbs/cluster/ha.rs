@@ -185,7 +185,8 @@ fn show(view: &AvailabilityView, format: Format) -> Result<()> {
     }
 }
 
-/// Builds the table rows, naming each setting after its flag.
+/// Builds the table rows for a cluster's HA policy. Each setting is labelled with the name of its
+/// command-line flag.
 fn rows(view: &AvailabilityView) -> Vec<Vec<String>> {
     let policy = &view.policy;
     let list = |all: &[String]| if all.is_empty() { NONE.to_owned() } else { all.join(",") };

@@ -152,8 +152,8 @@ impl Set {
             admission: Some(self.admission()?.unwrap_or(current.admission)),
             preemption: Some(self.preemption.unwrap_or(current.preemption)),
             cpu_model: Some(self.cpu_model.clone().unwrap_or(current.cpu_model)),
-            // Omit the default value unless the flag was given, because older schedulers do not
-            // know this field.
+            // Leave `published_ports` out of the request if it has the default value and
+            // `--published-ports` was not given, because older schedulers do not know this field.
             published_ports: self
                 .published_ports
                 .map(PortHosts::from)
@@ -182,7 +182,8 @@ impl Set {
     }
 }
 
-/// Parses `CPU,MEMORY` shares, in thousandths.
+/// Parses `CPU,MEMORY`: the fractions of the cluster's CPU and memory to keep free for failover, in
+/// thousandths.
 fn parse_shares(text: &str) -> Result<(u32, u32), String> {
     let shares = text
         .split_once(',')

@@ -151,8 +151,8 @@ async fn docker_address(client: &Client) -> Result<(String, bool)> {
         .context("cannot get the Docker address; finish the upgrade, or use --no-credential"))
 }
 
-/// Returns the address for clients of `listen`, replacing a wildcard IP with the host of the `api`
-/// URL.
+/// Returns the address at which clients reach a listener bound to `listen`. A wildcard IP is
+/// replaced with the host of the `api` URL.
 fn reachable(listen: SocketAddr, api: &str) -> String {
     let authority = api.split('/').nth(2).unwrap_or(api);
     let host = authority.rsplit_once(':').filter(|(_, port)| !port.contains(']'));

@@ -184,7 +184,8 @@ async fn provision(
     let mut store =
         VolumeStoreRequest { datastore: arguments.volume_datastore.clone(), ..Default::default() };
     store.class = store.datastore.is_none().then(|| StorePlace::ANY_CLASS.to_owned());
-    // Name the folder after the endpoint's id if the endpoint's name is too long for a folder.
+    // The volume store's folder is named after the endpoint by default. Use the endpoint's id if
+    // the name is too long for a folder.
     store.folder = (created.name.len() > FOLDER_MAX as usize).then(|| id.clone());
     if is_upgraded || store.datastore.is_some() {
         with_host_reasons(client.set_volume_store(id, DEFAULT_STORE, &store, &OPTIONS).await)?;
@@ -193,8 +194,8 @@ async fn provision(
         return Ok(view);
     }
     match arguments.handover.issue(client, &view, "admin").await {
-        // Only warn that no credential was issued: a caller that passed neither `--directory` nor
-        // `--docker-host` may not need one.
+        // If the tenant's credential cannot be issued, warn instead of failing: a caller that
+        // passed neither `--directory` nor `--docker-host` may not need a credential.
         Err(error) if arguments.handover.is_default() => {
             progress::line(&format!(
                 "warning: no credential: {error:#}; see `berth endpoint context`"
@@ -212,15 +213,17 @@ async fn set(arguments: Set) -> Result<()> {
     let view =
         with_host_reasons(client.endpoint(&endpoint).await).with_context(not_changed_message)?;
     if unlimited {
-        // A cell that is being upgraded does not support the image and network quotas (the last
-        // three of `QUOTAS`), so unset them only if at least one is set.
+        // `--unlimited` removes the image and network quotas (the last three of `QUOTAS`) only if
+        // the endpoint has at least one of them, because a cell that is being upgraded does not
+        // support these quotas.
         let limits = &view.policy;
         let has_more =
             limits.max_images.or(limits.max_networks).is_some() || limits.max_image_bytes.is_some();
         unset.extend(&Setting::QUOTAS[..if has_more { 7 } else { 4 }]);
     }
-    // Patch the policy first, because the cluster, registry and datastore names in it are the most
-    // likely to be rejected.
+    // Patch the endpoint's policy before its defaults and quota. The policy names clusters,
+    // registries and datastores, so it is the most likely to be rejected, and a rejection then
+    // leaves the endpoint unchanged.
     let view = set_policy(&client, view, &policy.patch(&unset), &defaults)
         .await
         .with_context(not_changed_message)?;

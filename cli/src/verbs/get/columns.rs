@@ -356,7 +356,7 @@ pub const VOLUME_SCHEDULES: Columns<VolumeScheduleView> = Columns {
     name: |schedule| &schedule.name,
 };
 
-/// Formats an interval in the syntax of `--every`.
+/// Formats a schedule's interval as the `--every` flag accepts it, such as `30m`, `6h` or `1d`.
 fn every(minutes: u32) -> String {
     match minutes {
         days if days.is_multiple_of(1440) => format!("{}d", days / 1440),

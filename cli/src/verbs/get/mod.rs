@@ -139,7 +139,8 @@ pub async fn object(client: &Client, kind: Kind, name: &str) -> Result<serde_jso
     Ok(serde_json::from_str(&command.fetch_and_render(kind, &ListQuery::default()).await?)?)
 }
 
-/// The client, output format and optional object of one `berth get`.
+/// The parameters of one `berth get`: the API client, the output format and, if only one object is
+/// requested, that object's name.
 struct GetCommand<'a> {
     client: &'a Client,
     format: Format,

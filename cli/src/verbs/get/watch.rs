@@ -9,7 +9,8 @@ use std::time::Duration;
 
 /// Polling interval for object kinds that emit no events.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of queued revisions that are coalesced into a single refresh.
+/// Maximum number of queued event batches (one per cell revision) that are coalesced into a single
+/// refresh of the output.
 const REVISION_BATCH_MAX: usize = 4096;
 
 /// Prints the output of `render` whenever it changes, with `separator` between outputs. Calls
@@ -20,8 +21,8 @@ pub async fn follow(
     separator: &str,
     render: impl AsyncFn() -> Result<String>,
 ) -> Result<()> {
-    // Read the newest revision before the first listing, so that no change between the listing and
-    // the watch is missed.
+    // Read the cell's newest revision before the first listing, and watch for events from that
+    // revision, so that no change made after the listing is missed.
     let from = if kinds.is_empty() { None } else { Some(client.newest().await?) };
     let mut last_output = render().await?;
     output::text(&last_output)?;

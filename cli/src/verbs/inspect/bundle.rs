@@ -45,7 +45,8 @@ pub struct Arguments {
 struct Bundle {
     files: Vec<(String, String)>,
     missing: Vec<String>,
-    /// Strings redacted from the configuration files, which must also be removed from the logs.
+    /// The secrets that were redacted from the configuration files, kept so that they can be
+    /// removed from the logs too.
     secrets: Vec<String>,
 }
 
@@ -155,8 +156,9 @@ impl Bundle {
         }
     }
 
-    /// Adds a redacted configuration file. Returns whether the file was parsed: only then are its
-    /// secrets known, so that the daemon's log can be redacted.
+    /// Adds a redacted copy of a daemon's configuration file to the bundle. Returns whether the
+    /// file could be parsed. If not, the secrets in it are unknown, so the daemon's log cannot be
+    /// redacted.
     fn add_configuration(&mut self, file: &Path) -> bool {
         let redacted = std::fs::read_to_string(file)
             .context("cannot read it, so its log is omitted too")

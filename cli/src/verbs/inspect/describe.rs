@@ -37,7 +37,8 @@ pub async fn run(Arguments { kind, name, connection }: Arguments) -> Result<()> 
     ensure!(kind != Kind::Cell, "use `berth status` for the cell");
     let client = connection.client()?;
     let object = get::object(&client, kind, &name).await?;
-    // A migration has no events of its own, so use the id of its container VM.
+    // Choose the id whose events are shown. A migration has no events of its own, so use the id of
+    // the migrated container VM.
     let id = object["id"].as_str().or(object["container"].as_str());
     let recent = match id {
         Some(id) => client.newest_events(Some(id), EVENTS_MAX).await?.items,

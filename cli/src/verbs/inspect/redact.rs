@@ -56,7 +56,8 @@ const FENCE_FAILURE: &str = "the fence command failed";
 /// chance.
 const SECRET_LENGTH_MIN: usize = 6;
 
-/// Removes the command lines of container VMs, and label values other than berth's own.
+/// Redacts API objects in JSON: replaces the command lines of container VMs, and the values of
+/// labels whose names do not start with `berth.`.
 pub fn objects(value: &mut Value) {
     match value {
         Value::Array(items) => items.iter_mut().for_each(objects),
@@ -83,8 +84,8 @@ pub fn configuration(value: &mut toml::Value, secrets: &mut Vec<String>) {
         toml::Value::Table(table) => {
             let others = table.iter_mut().filter(|(key, _)| !HARMLESS_KEYS.contains(&key.as_str()));
             for (key, value) in others {
-                // Do not record host label values as secrets: they are ordinary words, which would
-                // be replaced throughout the logs.
+                // Redact host label values in the configuration, but do not add them to `secrets`:
+                // they are ordinary words, and every occurrence in the logs would be redacted too.
                 let mut ignored = Vec::new();
                 configuration(value, if key == "labels" { &mut ignored } else { secrets });
             }
@@ -101,7 +102,7 @@ pub fn configuration(value: &mut toml::Value, secrets: &mut Vec<String>) {
     }
 }
 
-/// Removes `secrets`, berth's tokens, and the credentials and queries of URLs.
+/// Returns `text` without `secrets`, berth's tokens, and the credentials and query strings of URLs.
 pub fn text(text: &str, secrets: &[String]) -> String {
     let mut secrets: Vec<&String> = secrets.iter().collect();
     // Replace the longest secrets first, because a secret may contain a shorter secret.
@@ -130,8 +131,8 @@ fn without_credentials(word: &str) -> String {
     match word.split_once("://") {
         _ if has_token => REDACTED.to_owned(),
         Some((scheme, rest)) => match rest.rsplit_once('@').unwrap_or(("", rest)) {
-            // Ambiguous URL: the `@` may be in the query, or the `?` in the password. Redact
-            // everything after the scheme.
+            // A `?` before the `@` makes the URL ambiguous: either the query contains the `@` or
+            // the password contains the `?`. Redact everything after the scheme.
             (before, _) if before.contains('?') => format!("{scheme}://{REDACTED}"),
             (_, after) => format!("{scheme}://{}", after.split('?').next().unwrap_or_default()),
         },

@@ -7,7 +7,8 @@ use berth_cli_base::units;
 use berth_client::view::{ClusterSummaryView, MemberRole, OverviewView, ReplicasView};
 use std::collections::BTreeMap;
 
-/// Maximum rows in each of the cluster and problem tables, so that the output fits in 24 lines.
+/// Maximum number of rows in the table of clusters and in the table of problems, so that `berth
+/// status` fits in 24 lines.
 const ROWS_MAX: usize = 6;
 
 /// Show the health and capacity of the cell, and what needs attention.

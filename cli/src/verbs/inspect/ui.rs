@@ -83,8 +83,8 @@ async fn new_token(client: &Client, caller: &CallerView, arguments: &Arguments) 
     Ok(client.create_token(&request).await?.secret)
 }
 
-/// Opens `link` in a browser through a private HTML file that redirects. Passing the link as an
-/// argument would expose the token to other local users.
+/// Opens `link` in a browser by way of a private HTML file that redirects to it. `link` contains an
+/// API token, which other local users could read if it were on the browser's command line.
 fn open(link: &str) -> Result<()> {
     let is_set = |name| std::env::var_os(name).filter(|value| !value.is_empty());
     let desktop = is_set("DISPLAY").or(is_set("WAYLAND_DISPLAY")).map(|_| "xdg-open".into());

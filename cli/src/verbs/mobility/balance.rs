@@ -46,7 +46,9 @@ pub async fn run(arguments: Arguments) -> Result<()> {
 
 async fn apply(client: &Client, cluster: &str, ended: &mut Vec<MigrationView>) -> Result<()> {
     loop {
-        // Migrations started by other clients also count against the cluster's limits.
+        // Migrations that other clients started also count against the cluster's limits on
+        // concurrent migrations. While any is running, a refused balancing move is therefore not an
+        // error.
         let other_migrations = open_migrations(client, cluster).await?;
         let advice = with_host_reasons(client.balance(cluster, &WriteOptions::NONE).await)
             .with_context(|| format!("`{cluster}` was not balanced"))?;

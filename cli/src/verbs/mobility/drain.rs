@@ -91,7 +91,8 @@ async fn wait_and_show(
 /// Warns about objects stored on datastores that only `place`, a host or cluster, can reach.
 pub(super) fn report_stranded(place: &str, list: Result<StrandedView, ClientError>) -> Result<()> {
     let items = match list {
-        // Older schedulers do not have this route.
+        // Older schedulers return 404 because they cannot list stranded objects. Treat that as an
+        // empty list.
         Err(error) if error.problem().is_some_and(|problem| problem.status == 404) => Vec::new(),
         list => list.with_context(|| format!("cannot list what stays in {place}"))?.items,
     };
@@ -108,8 +109,8 @@ pub(super) fn report_stranded(place: &str, list: Result<StrandedView, ClientErro
     Ok(())
 }
 
-/// Polls the drain until no container VM can still leave without operator action, or until
-/// `seconds` have passed. Returns the last drain status.
+/// Polls a host's drain status until every container VM has either left the host or needs operator
+/// action, or until `seconds` have passed. Returns the last status.
 pub async fn await_empty(
     client: &Client,
     mut view: HostDrainView,

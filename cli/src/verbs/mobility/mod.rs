@@ -2,7 +2,8 @@
 //! `cluster drain`, `cluster upgrade-hosts` and `balance`.
 //!
 //! Progress goes to standard error and results go to standard output. If a command is interrupted,
-//! the operation continues in the cell, except for an upgrade.
+//! the cell continues the migration or drain. `upgrade-hosts` is the exception, because the command
+//! itself drives the upgrade.
 
 pub mod balance;
 pub mod cluster_drain;
@@ -73,7 +74,8 @@ pub const MIGRATIONS: Columns<MigrationView> = Columns {
             one.why.as_ref().unwrap_or(&one.reason).clone(),
         ]
     },
-    // A constant sort key keeps the rows ordered by migration number.
+    // Tables are sorted by this key. Making it constant keeps the rows in the API's order, which is
+    // by migration number.
     name: |_| "",
 };
 

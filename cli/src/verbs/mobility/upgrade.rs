@@ -59,8 +59,9 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     };
     let mut done = Vec::new();
     for (position, HostView { name, maintenance, .. }) in hosts.iter().enumerate().skip(first) {
-        // A host that was already in maintenance stays in it. The exception is the `--from` host,
-        // which the interrupted upgrade itself left drained.
+        // A host that was in maintenance mode before its upgrade stays in that mode afterwards. The
+        // exception is the `--from` host, which an earlier, interrupted upgrade put into
+        // maintenance mode.
         let keep_in_maintenance = *maintenance && !(from.is_some() && position == first);
         let upgraded = upgrade(&client, name, keep_in_maintenance, &arguments).await;
         done.push(
@@ -119,8 +120,9 @@ async fn upgrade(
 
 async fn await_reconnect(client: &Client, host: &str, arguments: &Arguments) -> Result<HostView> {
     let [settle, timeout] = [arguments.settle, arguments.timeout].map(u64::from);
-    // When the host was first seen connected, and its `state_since_ms` then. A changed
-    // `state_since_ms` means that the host reconnected, which restarts the settle period.
+    // The time at which the host was first seen connected, and its `state_since_ms` at that time.
+    // The host must stay connected for `settle` seconds; a changed `state_since_ms` means that it
+    // reconnected, which restarts the wait.
     let connected_since = Cell::new(None);
     let check_settled = async || -> Result<HostView, String> {
         // Retry on errors: the queried scheduler may run on the host that is being upgraded.

@@ -49,7 +49,8 @@ pub async fn run(arguments: Arguments) -> Result<()> {
                 "pass either a container VM or the flags of a request, not both"
             );
             explain_existing(&client.container_vm(&container).await?, format)?;
-            // Ignore errors, because older schedulers do not have this operation.
+            // Also explain the choice of cluster. Ignore errors, because older schedulers do not
+            // support this API call.
             match client.explain_cluster(&container).await {
                 Ok(choice) if format == Format::Table && choice.clusters.len() > 1 => {
                     show_clusters(&choice)
@@ -71,16 +72,16 @@ pub async fn run(arguments: Arguments) -> Result<()> {
             };
             let placement = client.try_container_vm(&request).await?;
             show_trial(&placement, format)?;
-            // Exit with a non-zero status, so that scripts can detect that the request does not
-            // fit.
+            // Exit with a non-zero status, so that scripts can detect that no host can take the
+            // requested container VM.
             anyhow::ensure!(placement.place.is_some(), "no host can take this request");
             Ok(())
         }
     }
 }
 
-/// Returns the id of the first image, for a request without `--image`. Placement needs an image,
-/// because the chosen host must be able to reach it.
+/// Returns the id of any loaded image, for `berth explain` without `--image`. Placement needs an
+/// image, because the chosen host must reach a datastore that holds the image.
 async fn any_image(client: &Client, endpoint: Option<String>) -> Result<String> {
     let owner = endpoint.as_ref().map_or("the cell".to_owned(), |name| format!("`{name}`"));
     let query = ListQuery { limit: Some(1), endpoint, ..ListQuery::default() };
@@ -156,8 +157,9 @@ fn show_trial(trial: &TrialView, format: Format) -> Result<()> {
     }
 }
 
-/// Formats a placement refusal: the summary, which ends with a suggested relaxation, then each
-/// filter's rejection count and per-host reasons.
+/// Formats the explanation of a refused placement: first the summary, which ends by suggesting a
+/// constraint to relax, then for each placement filter the number of hosts that it rejected and
+/// their reasons.
 pub fn refusal(
     subject: &str,
     demand: Option<&DemandView>,

@@ -139,7 +139,8 @@ fn show(response: &PlacementsView, format: Format) -> Result<()> {
         output::table(header, placed)?;
     }
     let refused = response.items.iter().filter_map(|item| item.explanation.as_ref());
-    // Identical requests get identical refusals, so print each distinct refusal once.
+    // Identical placement requests in a batch are refused with the same explanation, so print each
+    // distinct explanation once.
     let mut printed_summaries = Vec::new();
     for explanation in refused {
         if !printed_summaries.contains(&explanation.summary) {

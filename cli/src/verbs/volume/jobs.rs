@@ -18,7 +18,8 @@ const INTERVAL_MAX: Duration = Duration::from_secs(1);
 
 const OPTIONS: WriteOptions = WriteOptions::NONE;
 
-// No doc comment: clap would use it in place of the help text of `berth volume`.
+// This enum has no doc comment, because clap would show it in place of the help text of `berth
+// volume`.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Verb {
     /// Create or delete a snapshot of a volume.
@@ -231,8 +232,9 @@ async fn cancel(volume: &str, connection: &Connection) -> Result<()> {
     output::line(if is_ending { "cancelling the job" } else { "no job is running" })
 }
 
-/// Waits for the job on the volume `initial` to end, and calls `on_progress` with the percentage at
-/// every 10 %. Returns the job's error if the job fails.
+/// Waits for a volume's job to end, and returns the job's error if it fails. `initial` is the
+/// volume's state after the job started. Calls `on_progress` with the percentage after every 10 %
+/// of progress.
 pub async fn wait(
     client: &Client,
     initial: VolumeView,

@@ -7,7 +7,8 @@ use berth_client::view::{VolumeChange, VolumeView};
 use berth_client::{Client, ClientError, WriteOptions};
 use std::collections::BTreeMap;
 
-/// The maximum number of attempts when concurrent changes conflict.
+/// Maximum number of attempts to write a volume's labels, if other clients keep changing the volume
+/// concurrently.
 const ATTEMPTS_MAX: u32 = 5;
 
 /// A label name and its new value. `None` removes the label.

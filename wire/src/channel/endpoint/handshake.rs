@@ -41,8 +41,9 @@ impl Endpoint {
             self.taken = 0;
             self.assembling = Vec::new();
             self.assembling_cost = 0;
-            // Drop the old host's undelivered messages: the new host would not expect responses to
-            // them.
+            // Drop the messages that were received from the previous host end but not yet popped.
+            // The guest would respond to them, and the new host end would not expect these
+            // responses.
             self.inbox.clear();
             self.inbox_cost = 0;
             self.cursor = self.base;
@@ -63,8 +64,9 @@ impl Endpoint {
         };
         frame::write_hello_reply(&reply, &mut self.outbox);
         self.negotiated_protocol = self.negotiate_protocol(hello.protocol_min, hello.protocol_max);
-        // Without a common protocol version, stay out of sync and wait for a compatible host. The
-        // reply carries the guest's supported range.
+        // Without a common protocol version, stay out of sync and wait for a Hello from a
+        // compatible host. The HelloReply already reports the guest's supported versions to the
+        // current host.
         self.sync_state =
             if self.negotiated_protocol.is_some() { SyncState::In } else { SyncState::Out };
         self.ack_due = true;

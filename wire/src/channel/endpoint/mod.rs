@@ -17,10 +17,12 @@ use super::{
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 
-/// Number of bytes to encode in advance of writing them to the pipe.
+/// Number of bytes of outgoing frames to encode into `outbox` before the caller writes them to the
+/// pipe.
 const OUTBOX_BYTES: usize = 128 << 10;
 
-/// Whether the endpoint is in sync with its peer.
+/// Whether this end of the channel has completed the handshake with its peer and can exchange data
+/// frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SyncState {
     /// Out of sync: the host has not connected yet, or the stream was corrupt. A guest waits for a
@@ -29,7 +31,8 @@ enum SyncState {
     /// The host has sent a Hello and waits for the reply with this nonce.
     AwaitingReply(u64),
     In,
-    /// Permanently failed: there is no common protocol version, or the guest lost its state.
+    /// The channel has failed permanently: host and guest have no protocol version in common, or
+    /// the guest has lost its channel state.
     Ended(ChannelError),
 }
 
@@ -49,7 +52,8 @@ struct Chunk {
 struct Message {
     payload: Vec<u8>,
     cost: usize,
-    /// The sequence number that follows the message's last chunk.
+    /// The sequence number after this message's last chunk. It is sent to the peer as the
+    /// acknowledgement once the message is popped.
     end: u64,
 }
 
@@ -60,11 +64,11 @@ pub struct Endpoint {
     protocols: RangeInclusive<u16>,
     negotiated_protocol: Option<u16>,
     sync_state: SyncState,
-    /// Id of the host-side channel endpoint: this endpoint's own id on a host, the current peer's
-    /// id on a guest.
+    /// Id of the channel's host end, by which the guest distinguishes a reconnect from a new host
+    /// end. On a host this is the endpoint's own id; on a guest it is the current peer's id.
     incarnation: Option<u64>,
-    /// On a guest, the number of distinct host-side endpoints (incarnations) that have sent a
-    /// Hello.
+    /// On a guest, the number of distinct host ends (distinct `incarnation` values) that have sent
+    /// a Hello.
     hosts_met: u64,
     decoder: Decoder,
 
@@ -76,12 +80,14 @@ pub struct Endpoint {
     inbox: VecDeque<Message>,
     inbox_cost: usize,
 
-    /// Chunks that the peer has not acknowledged, whether or not they have been sent.
+    /// Outgoing message chunks that the peer has not acknowledged, whether or not they have been
+    /// sent.
     queue: VecDeque<Chunk>,
     queue_cost: usize,
-    /// Sequence number of the front of `queue`.
+    /// Sequence number of the oldest unacknowledged outgoing chunk, which is the first element of
+    /// `queue`.
     base: u64,
-    /// Sequence number of the next chunk to encode.
+    /// Sequence number of the next chunk in `queue` to be encoded as a frame for sending.
     cursor: u64,
     outbox: Vec<u8>,
     outbox_start: usize,
@@ -135,8 +141,9 @@ impl Endpoint {
         self.sync_state == SyncState::In
     }
 
-    /// On a guest, returns the number of distinct host endpoints that have connected. A new host
-    /// endpoint knows nothing of earlier messages.
+    /// On a guest, returns the number of distinct host ends that have connected to this channel.
+    /// When the number rises, the new host end knows nothing of the messages exchanged with its
+    /// predecessor.
     pub fn hosts_met(&self) -> u64 {
         self.hosts_met
     }
@@ -262,7 +269,8 @@ impl Endpoint {
             (Frame::Hello(hello), Side::Guest) => self.on_hello(&hello),
             (Frame::HelloReply(reply), Side::Host) => match self.sync_state {
                 SyncState::AwaitingReply(_) => self.on_hello_reply(&reply),
-                // Ignore a reply to a Hello that a later Hello has superseded.
+                // The host is not waiting for a handshake reply, so this HelloReply answers an
+                // outdated Hello. Ignore it.
                 SyncState::In | SyncState::Out | SyncState::Ended(_) => Ok(()),
             },
             (Frame::Data { sequence, taken, last, payload }, _) => {

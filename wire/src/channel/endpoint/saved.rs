@@ -1,4 +1,5 @@
-//! Saves an endpoint and restores it in another process. The peer sees only a disconnect.
+//! Saves one end of the host-guest channel and restores it in another process. To the peer, this
+//! looks like an ordinary disconnect.
 //!
 //! ```text
 //! header length u32 | header | payloads of the unacknowledged chunks
@@ -8,8 +9,8 @@ use super::{Chunk, Endpoint, cost};
 use crate::codec;
 use serde::{Deserialize, Serialize};
 
-/// Upper limit for the counters of a restored endpoint. No real channel gets this far, and the
-/// remaining headroom rules out overflow.
+/// Upper limit for the sequence numbers and `hosts_met` in a saved channel endpoint. No real
+/// channel reaches it, and a restored counter below it cannot overflow.
 const COUNT_MAX: u64 = u64::MAX / 2;
 
 /// The header of a saved endpoint.
@@ -42,8 +43,8 @@ impl Endpoint {
         Some(saved)
     }
 
-    /// Restores saved state into a new endpoint of the same side. Returns `None` if `saved` is
-    /// malformed.
+    /// Loads the output of [`Self::save`] into a newly created endpoint, which must be of the same
+    /// side (host or guest) as the saved endpoint. Returns `None` if `saved` is malformed.
     pub fn restore(mut self, saved: &[u8]) -> Option<Endpoint> {
         let (length, rest) = saved.split_first_chunk()?;
         let (head, mut rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
@@ -59,7 +60,8 @@ impl Endpoint {
             self.queue.push_back(Chunk { payload: payload.to_vec(), last });
         }
         (self.incarnation, self.negotiated_protocol) = (Some(incarnation), Some(agreed));
-        // The peer resends the messages that had arrived but were not yet popped.
+        // Messages that had arrived but were not yet popped are not saved. Rewind `expected` to the
+        // last acknowledged position, so that the peer resends them.
         (self.hosts_met, self.expected, self.taken) = (hosts_met, taken, taken);
         (self.base, self.cursor) = (base, base + self.queue.len() as u64);
         Some(self)

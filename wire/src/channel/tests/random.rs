@@ -102,8 +102,8 @@ proptest! {
         wire.host = Endpoint::host(1..=1);
         wire.reconnect();
         finish(&mut wire, &mut Vec::new(), &mut got);
-        // Redelivery may restart at the oldest unacknowledged message, but must never skip a
-        // message.
+        // After the host endpoint was replaced, the guest may resend from its oldest unacknowledged
+        // message. Duplicates are therefore allowed, but no message may be skipped.
         let mut next = 0;
         for payload in got {
             let at = sent.iter().position(|one| *one == payload);
