@@ -59,7 +59,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// A workload mix: one (vCPUs, GiB, weight) row per VM size.
 type Mix = &'static [(u64, u64, u64)];
 
-/// Workload mixes on which simple heuristics strand either CPU or memory.
+/// Workload mixes on which simple packing heuristics leave either CPU or memory unusable, because
+/// hosts run out of the other resource.
 const HARD: [(&str, Mix); 4] = [
     ("skewed", &[(8, 14, 4), (16, 112, 1), (4, 28, 4), (2, 16, 4)]),
     ("pairs", &[(12, 14, 4), (16, 28, 3), (4, 28, 4), (6, 48, 2)]),
@@ -133,7 +134,8 @@ fn grow(name: &str, size: Resources, charges: &[Resources]) {
     println!(", first fit decreasing {}", cluster.used());
 }
 
-/// Keeps `present` VMs running by removing a random VM for each arrival, then consolidates.
+/// Keeps `present` VMs running by removing a random VM for each arrival, then moves VMs to pack
+/// them onto fewer hosts.
 fn churn(name: &str, size: Resources, charges: &[Resources], present: usize) {
     let (mut events, mut running, mut state) = (Vec::new(), Vec::new(), 11_u64);
     for vm in 0..charges.len() {
@@ -167,8 +169,8 @@ fn replay(size: Resources, requests: &[Request]) {
     let mut timed = Vec::new();
     for (vm, request) in requests.iter().enumerate() {
         timed.push((request.arrive, 1, vm));
-        // A departure is delayed until at least a second after the arrival. Otherwise it would sort
-        // before the placement.
+        // Schedule each VM's departure at least a second after its arrival. With equal timestamps,
+        // the departure would sort before the arrival.
         if request.leave <= end {
             timed.push((request.leave.max(request.arrive + 1), 0, vm));
         }
@@ -218,7 +220,8 @@ fn peak(size: Resources, charges: &[Resources], events: &[Event]) -> Vec<Resourc
     present.into_iter().map(|vm| charges[vm]).collect()
 }
 
-/// Returns the larger of the CPU share and the memory share, in millionths.
+/// Returns the fraction of a host of `size` that `charge` uses, in millionths: the larger of the
+/// CPU and the memory fraction.
 fn load(charge: Resources, size: Resources) -> u64 {
     let share = |part: u64, whole: u64| (u128::from(part) * 1_000_000 / u128::from(whole)) as u64;
     share(charge.cpu.0, size.cpu.0).max(share(charge.memory.0, size.memory.0))

@@ -198,8 +198,8 @@ impl World {
         let mut items = Vec::new();
         let mut tickets = Vec::new();
         let mut specs: Vec<Arc<PlacementSpec>> = Vec::new();
-        // The last owner of a fleet frees it. Keep a reference so that the placement index is not
-        // charged for that time.
+        // Keep the old fleet alive during `sync`. Otherwise `sync` would drop the last reference,
+        // and the time to free the fleet would be measured as part of it.
         let before = Arc::clone(self.placement_index.fleet());
         let started = thread_cpu_time();
         self.placement_index.sync(&self.fleet);

@@ -12,13 +12,14 @@ use berth_model::placement::reservation::PlacementSpec;
 use berth_model::{Bytes, ClusterId, ContainerVm, DatastoreId, Demand, EndpointId, ReservationId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The demand to place, and its owner.
+/// A request for a placement: the resource demand to place, and the endpoint that owns it.
 #[derive(Clone, Copy, Debug)]
 pub struct PlacementQuery<'a> {
     /// The endpoint whose quota and rules apply.
     pub endpoint: EndpointId,
     pub demand: &'a Demand,
-    /// Labels that rule selectors match against.
+    /// Labels of the container VM or reservation. The selectors of placement rules match against
+    /// them.
     pub labels: &'a BTreeMap<String, String>,
     /// Datastores that hold the image's base disk. `None` ignores image availability.
     pub image: Option<&'a BTreeSet<DatastoreId>>,
@@ -26,15 +27,16 @@ pub struct PlacementQuery<'a> {
     pub load: LoadBasis,
     /// The reservation whose capacity the request takes over.
     pub instead_of: Option<ReservationId>,
-    /// First eight bytes of the request's id. Selects the host at which the restart planner's
-    /// search starts.
+    /// First eight bytes of the id of the container VM or reservation. Selects the host at which
+    /// the restart planner starts to search for failover capacity.
     pub seed: u64,
     /// The container VM is failing over, so it may use the cluster's failover capacity.
     pub recovers: bool,
     /// The cluster in which the container VM's host failed. That cluster's failover policy applies.
     pub lost_in: Option<ClusterId>,
-    /// Limits the search to this cluster. Unlike a cluster pin, the limit does not change which
-    /// hosts or fault domains a `spread` rule compares, so `Fleet::apply` reaches the same verdict.
+    /// Limits the search for a host to this cluster. Unlike a cluster pin, the limit does not
+    /// change which hosts or fault domains a `spread` rule compares. So `Fleet::apply`, which does
+    /// not know the limit, evaluates the rule as the search did.
     pub within: Option<ClusterId>,
     pub anchor: Anchor,
 }
@@ -131,8 +133,8 @@ impl<'a> PlacementQuery<'a> {
         PlacementQuery { seed: seed_of(id), ..self }
     }
 
-    /// Describes the request as a cluster member for failover capacity checks, given its datastores
-    /// and the host's hypervisor `overhead`.
+    /// Describes the VM to be placed as an input of the failover capacity check, given the VM's
+    /// datastores and the hypervisor memory `overhead` of its host.
     pub fn newcomer(
         &self,
         overhead: Bytes,
@@ -155,7 +157,7 @@ impl<'a> PlacementQuery<'a> {
         }
     }
 
-    /// Returns the rules that match the request.
+    /// Returns the placement rules whose selectors match this query.
     pub fn matched(&self, fleet: &Fleet) -> MatchedRules {
         fleet.with_failover_scope(fleet.matched(self.endpoint, self.labels), self.lost_in)
     }

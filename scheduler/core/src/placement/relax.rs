@@ -23,17 +23,22 @@ use berth_model::{Bytes, Demand, EndpointId, Filter, Host, HostId, MilliCpus, Sc
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// A smaller resource demand, with the cost of the reduction and the relaxation that describes it.
+/// A reduced version of a refused request: the cost of the reduction, its description for the user,
+/// and the smaller resource demand.
 type ReducedDemand = (u64, Relaxation, Demand);
 
-/// Number of request reductions, cheapest first, that are checked against the failover capacity.
+/// Maximum number of smaller versions of a refused request that are checked against the cluster's
+/// failover capacity. The smallest reductions are checked first.
 const REDUCTIONS_TRIED: usize = 8;
-/// Number of evenly spaced request IDs that must pass admission control after a relaxation.
+/// Number of sample request IDs with which a suggested change to a refused request must pass
+/// admission control. The IDs are evenly spaced.
 const IDS_TRIED: u64 = 16;
-/// Maximum number of (fault domain, cluster) pairs in which an additional host is tried.
+/// Maximum number of (fault domain, cluster) pairs for which adding a host is simulated, to see
+/// whether that would admit a refused request.
 const DOMAINS_MAX: usize = 32;
 
-/// Cost of dropping a constraint entirely, in thousandths of the request.
+/// Cost by which a suggestion to drop a placement constraint is ranked. A cost of 1 equals
+/// shrinking the request by a thousandth.
 fn cost_of(relaxation: &Relaxation) -> u64 {
     match relaxation {
         Relaxation::AnyHost
@@ -53,9 +58,9 @@ fn cost_of(relaxation: &Relaxation) -> u64 {
     }
 }
 
-/// Returns the cheapest relaxation that admits the request. Set `checks_failover` if some cluster
-/// uses a restart plan or slots, which the filters cannot check. Each change is then verified on a
-/// placement index.
+/// Returns the cheapest change to a refused request or its constraints that admits the request. Set
+/// `checks_failover` if some cluster reserves failover capacity with a restart plan or slots, which
+/// the placement filters cannot check. Each change is then verified on a placement index.
 pub fn smallest(
     fleet: &Fleet,
     query: &PlacementQuery<'_>,
@@ -89,8 +94,8 @@ pub fn smallest(
         });
     }
     if !checks_failover {
-        // Skip the implicit rules for an endpoint's or a failover policy's clusters. Users cannot
-        // remove them.
+        // Never suggest dropping the implicit rules that restrict a VM to the clusters of its
+        // endpoint or failover policy. Users cannot remove these rules.
         let rules = matched.required.iter().enumerate().filter(|(_, it)| !is_scope(&it.rule));
         for (position, rule_match) in rules {
             let mut fewer = matched.clone();
@@ -110,8 +115,9 @@ pub fn smallest(
     best.map(|(_, relaxation)| relaxation)
 }
 
-/// The restart plan depends on the request's ID, and a client that follows the advice sends a new
-/// ID. So the request must be admitted with its own ID and with a sample of other IDs.
+/// Whether the request passes admission control with its own ID and with a sample of other IDs. The
+/// restart plan depends on the request's ID, and a client that retries with the suggested change
+/// sends a new ID.
 fn is_admitted_with_any_id(fleet: &Fleet, query: &PlacementQuery<'_>) -> bool {
     let mut index = PlacementIndex::new(Arc::new(fleet.clone()));
     let step = u64::MAX / (IDS_TRIED - 1);
@@ -125,8 +131,8 @@ fn keep_if_cheaper(best: &mut Option<(u64, Relaxation)>, cost: u64, relaxation: 
     }
 }
 
-/// Records `relaxation` if it is the cheapest so far and `helps` confirms it. `helps` runs only if
-/// the cost is lower.
+/// Stores `relaxation` in `best` if it costs less than the current `best` and `helps` confirms that
+/// it admits the request. `helps` runs only if the cost is lower.
 fn offer(
     best: &mut Option<(u64, Relaxation)>,
     relaxation: Relaxation,
@@ -239,8 +245,9 @@ fn fewer_resources(
     cuts
 }
 
-/// Reduces the demand's memory to fit into `room`. Lowers the VM's memory size if the demand sets
-/// it, and otherwise the container's limit, in whole MiB.
+/// Returns `demand` with its memory reduced to fit into `room` bytes of free host memory. Lowers
+/// the VM's memory size if the demand sets one, and otherwise the container's memory limit, in
+/// whole MiB.
 fn less_memory(demand: &Demand, room: Bytes) -> Option<Demand> {
     if let Some(vm_memory) = demand.machine_memory {
         let less = Demand {
@@ -254,8 +261,8 @@ fn less_memory(demand: &Demand, room: Bytes) -> Option<Demand> {
     Some(Demand { memory, ..demand.clone() })
 }
 
-/// Returns the largest container limit, in whole MiB, whose memory class fits into `room`. Classes
-/// grow with the limit, so a binary search works.
+/// Returns the largest container memory limit, in whole MiB, whose memory class (standard VM size)
+/// fits into `room` bytes. The VM size grows with the limit, so a binary search works.
 fn largest_limit(demand: &Demand, room: Bytes) -> Option<Bytes> {
     let fits =
         |mib: u64| Demand { memory: Bytes::mib(mib), ..demand.clone() }.memory_class() <= room;
@@ -311,8 +318,8 @@ fn without_each_constraint(query: &PlacementQuery<'_>) -> Vec<(Demand, Delta, Re
         fewer.networks.remove(network);
         relaxed.push((fewer, query.delta, Relaxation::WithoutNetwork(network.clone())));
     }
-    // These labels are derived from the container's volumes, networks and devices, so they cannot
-    // be dropped.
+    // The host labels listed here are derived from the container's volumes, networks and devices,
+    // so the user cannot drop them from the request.
     let is_user_label = |name: &&String| {
         ![VOLUMES_LABEL, NETWORKS_LABEL, DEVICES_LABEL, SHARED_VOLUMES_LABEL]
             .contains(&name.as_str())
@@ -370,7 +377,7 @@ fn quota(
     at.and_then(|at| FILTERS.get(at)).map_or(Ok(()), |filter| filter(fleet, host, request))
 }
 
-/// Whether a quota other than `what` is also exceeded.
+/// Whether the request also exceeds an endpoint quota of a kind other than `what`.
 fn exceeds_other_quota(
     fleet: &Fleet,
     host: &Host,
@@ -399,8 +406,9 @@ fn exceeds_other_quota(
 }
 
 pub(super) fn fits_without_admission(fleet: &Fleet, request: &AdmissionRequest<'_>) -> bool {
-    // Placing VMs on a dedicated failover host would add a bucket for `spread` rules, so check a
-    // fleet in which no host is dedicated to failover.
+    // Without admission control, dedicated failover hosts take VMs too, which changes the hosts and
+    // fault domains that `spread` rules compare. So check a copy of the fleet in which no host is
+    // dedicated to failover.
     let fleet = &fleet.without_failover_hosts();
     let active = Filter::ALL.iter().zip(FILTERS).filter(|(name, _)| **name != Filter::Admission);
     let filters: Vec<_> = active.map(|(_, filter)| filter).collect();
@@ -422,7 +430,8 @@ fn one_more_host(
         .iter()
         .any(|rule_match| matches!(rule_match.scope(), Some(Scope::Domain(_))));
     let mut tried: BTreeMap<DomainAndCluster<'_>, HostId> = BTreeMap::new();
-    // The largest host of each fault domain and cluster is the model for the added host.
+    // For each (fault domain, cluster) pair, find the largest host. The simulated additional host
+    // is a copy of it.
     for host in fleet.hosts() {
         let place = (host.facts.supply.domain.as_slice(), host.cluster);
         let size = |id: HostId| {

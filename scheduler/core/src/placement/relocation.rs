@@ -22,12 +22,12 @@ use berth_model::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The parts of a host's score that justify a relocation: rule penalty and strategy. Lower is
-/// better.
+/// The parts of a host's placement score that can justify allocating a VM's disks in another
+/// cluster: the rule penalty and the cluster's strategy. Lower is better.
 type Rank = (u32, StrategyRank);
 
-/// Returns the relocation to apply before the first start. `was_refused` means that the planner
-/// found no host.
+/// Returns the move of a container VM's still empty disks to other datastores, if one should
+/// precede the VM's first start. `was_refused` means that the planner found no host for the VM.
 pub fn for_start(fleet: &Fleet, vm: &ContainerVm, was_refused: bool) -> Option<Relocation> {
     let is_last_resort = was_refused && fleet.feature_level() >= FeatureLevel::UNUSED_DELTAS;
     let may_relocate = (is_possible(fleet) || is_last_resort) && fleet.is_relocatable(vm);
@@ -119,13 +119,15 @@ fn is_possible(fleet: &Fleet) -> bool {
     fleet.clusters().len() > 1 && fleet.feature_level() >= FeatureLevel::TENANTS
 }
 
-/// Returns the mounted volumes that are stored on a datastore, in the order of the demand's disks.
+/// Returns the container's mounted volumes that are stored on a datastore, in the order of the
+/// disks in the container's resource demand.
 fn disk_volumes<'a>(fleet: &'a Fleet, spec: &ContainerSpec) -> Vec<&'a Volume> {
     let volumes = spec.mounted().into_keys().filter_map(|id| fleet.volume(id));
     volumes.filter(|volume| volume.datastore().is_some()).collect()
 }
 
-/// The rank of the best host that reaches `datastore` and passes the filters.
+/// Returns the lowest (rule penalty, strategy) pair among the hosts that reach `datastore` and pass
+/// the placement filters.
 fn best_rank(fleet: &Fleet, query: &PlacementQuery<'_>, datastore: DatastoreId) -> Option<Rank> {
     let matched = query.matched(fleet);
     let hosts = fleet.datastore(datastore)?.hosts.iter().filter_map(|id| fleet.host(*id));
@@ -172,8 +174,8 @@ fn search(
     Some((rank, place, moves))
 }
 
-/// Returns the volume store in which to reallocate the volume for `cluster`, or `None` if the
-/// volume stays.
+/// Returns the volume store to which an unused volume must move so that hosts of `cluster` can
+/// reach it, or `None` if the volume stays on its datastore.
 fn store_in(fleet: &Fleet, volume: &Volume, cluster: &Cluster) -> Option<String> {
     let is_reached = fleet.clusters_at(volume.datastore()?).any(|id| id == cluster.id);
     if is_reached || !is_movable(fleet, volume) {

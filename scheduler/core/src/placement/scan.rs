@@ -70,8 +70,8 @@ pub fn decide_among(
     Some(Placement { host: host.id, numa, delta: chosen.delta, disks: chosen.disks })
 }
 
-/// Returns the reserved placement if its host admits the request. `freed` is the fleet without the
-/// reservation.
+/// Returns a placement on the host that `reservation` reserved, if that host admits the request.
+/// `freed` is the fleet without the reservation.
 fn decide_on_reservation(
     freed: &Fleet,
     query: &PlacementQuery<'_>,
@@ -86,8 +86,8 @@ fn decide_on_reservation(
     let admits = |numa: &NumaNodes| {
         freed.admit(host, &AdmissionRequest { numa: Some(*numa), ..request }).is_ok()
     };
-    // After the overcommit ratio is lowered, the reserved NUMA nodes may be too full while other
-    // NUMA nodes have free capacity.
+    // Try the reserved NUMA nodes first, then others. If the overcommit ratio was lowered since the
+    // reservation, the reserved nodes may be too full while others have free capacity.
     let numa = [reservation.place.numa]
         .into_iter()
         .chain(freed.choose_numa(host, query.demand))
@@ -144,7 +144,7 @@ pub(crate) fn fill_score(fleet: &Fleet, guides: &Guides, host: &Host, charge: Re
 }
 
 /// Returns a host's penalty for violating preferred rules, excluding the penalties of its
-/// datastores. When a container is created, only the rules that do not count VMs apply.
+/// datastores. For a container create, rules that count VMs, such as `spread`, are ignored.
 pub(crate) fn penalty(
     fleet: &Fleet,
     host: &Host,

@@ -31,13 +31,14 @@ use berth_model::{ClusterId, Datastore, DatastoreId, FeatureLevel, Host, HostId,
 use berth_scheduler_solvers::packing::Guide;
 use std::cmp::Reverse;
 
-/// Cap on the rule penalty: about 16 violated rules of the highest weight.
+/// Cap on a score's penalty for violated preferred placement rules: about 16 violated rules of the
+/// highest weight.
 pub const PENALTY_MAX: u32 = (1 << 14) - 2;
 const PENALTY_SHIFT: u32 = 50;
 const FIRST_MAX: u32 = (1 << 31) - 1;
-/// Fixed-point value of 100 % for host shares.
+/// Fixed-point value of 100 %, for the allocated fraction of a host's CPU or memory.
 const ONE: u64 = (1 << 17) - 1;
-/// Fixed-point value of 100 % for datastore shares.
+/// Fixed-point value of 100 %, for the allocated fraction of a datastore's space.
 const STORE_ONE: u64 = (1 << 24) - 1;
 const STORE_HOSTS_MAX: u32 = (1 << 24) - 1;
 
@@ -52,7 +53,7 @@ pub struct Score {
     pub load: u32,
 }
 
-/// Strategies in the order in which their clusters are filled.
+/// Priority of each placement strategy. Clusters with an earlier strategy are filled first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum StrategyRank {
     Pack,
@@ -70,7 +71,7 @@ impl From<Strategy> for StrategyRank {
     }
 }
 
-/// The host fields that a score uses.
+/// A host's capacity and current allocation, from which its placement score is computed.
 #[derive(Clone, Copy, Debug)]
 pub struct HostFill {
     pub limit: Resources,
@@ -134,10 +135,11 @@ pub fn host_order(host: &Host) -> HostOrder<'_> {
 pub struct DatastoreScore {
     /// Total weight of the preferred rules that the disk would violate, at most [`PENALTY_MAX`].
     pub rule_penalty: u32,
-    /// No host that reaches the datastore currently has enough free capacity for the container VM.
+    /// True if no host that reaches the datastore currently has enough free capacity for the
+    /// container VM.
     pub crowded: bool,
-    /// Number of hosts that can use the datastore. More hosts give more restart targets. See
-    /// [`Self::is_shared`].
+    /// Number of hosts that can use the datastore. More is better, because a VM can restart on any
+    /// of them after a host failure. See [`Self::is_shared`].
     pub hosts: Reverse<u32>,
     /// Allocated share of the datastore, including the new disk.
     pub load: u32,
@@ -158,8 +160,8 @@ impl DatastoreScore {
         datastore.hosts.len() > 1 && fleet.feature_level() >= FeatureLevel::AVAILABILITY
     }
 
-    /// Packs the score, without the tie-breaker, into a word with the same ordering. Always below
-    /// `u64::MAX`, which means refused.
+    /// Packs the datastore's score, without the datastore ID that breaks ties, into a word with the
+    /// same ordering. Always below `u64::MAX`, which marks a refused datastore.
     pub fn key(&self) -> u64 {
         let hosts = STORE_HOSTS_MAX - self.hosts.0.min(STORE_HOSTS_MAX);
         u64::from(self.rule_penalty.min(PENALTY_MAX)) << PENALTY_SHIFT

@@ -20,11 +20,12 @@ use berth_model::placement::reservation::{Placement, Victim};
 use berth_model::{Demand, Filter, Host, NumaNodes, Reservation, VmState};
 use std::cell::Cell;
 
-/// Maximum number of search steps per host.
+/// Maximum number of steps per host in the exhaustive search for preemption victims.
 const STEPS_MAX: u32 = 20_000;
 /// Maximum number of victims per request.
 const VICTIMS_MAX: usize = 16;
-/// Maximum number of victim sets that are verified against the filters, cheapest first.
+/// Maximum number of candidate sets of preemption victims that are verified against the placement
+/// filters, cheapest set first.
 const TRIES_MAX: usize = 64;
 
 /// Maximum number of victim sets checked by admission control. Each check rebuilds a cluster's
@@ -78,8 +79,9 @@ pub fn displace(fleet: &Fleet, query: &PlacementQuery<'_>) -> Option<(Placement,
     let attempt = |host, victims: Vec<Victim>| {
         Some((place_without(fleet, host, query, &matched, &victims, &checks_left)?, victims))
     };
-    // A rule, a quota or a NUMA node may block the request until a more costly victim is removed,
-    // so try each candidate alone.
+    // Fallback if no cheapest victim set works: try preempting each candidate alone. A rule, a
+    // quota or a full NUMA node may block the request until a specific, more costly victim is
+    // removed.
     let any_single = || {
         found.iter().find_map(|(_, host, _)| {
             let singles = candidates(fleet, (host, reservations.on(host)), query).into_iter();
@@ -121,8 +123,8 @@ fn sets(
         .collect()
 }
 
-/// Returns the host's shortfall per dimension: CPU, memory, reserved memory, then countable
-/// resources ordered by name.
+/// Returns how much the host lacks for `demand` of each resource: CPU, memory, reserved memory,
+/// then countable resources ordered by name.
 fn shortage(fleet: &Fleet, host: &Host, demand: &Demand) -> Vec<u64> {
     let (limit, charge) = (fleet.limit_of_host(host), demand.charge(host.facts.vm_overhead));
     let short = |held: u64, needed: u64, limit: u64| match needed {
@@ -191,8 +193,8 @@ fn preemption_cost(chosen: &[&VictimCandidate]) -> PreemptionCost {
     }
 }
 
-/// Returns the cheapest set of candidates that covers the shortfall, or `None` if that takes more
-/// than `victims_max`.
+/// Returns the cheapest set of preemption candidates that frees the resources that the host lacks,
+/// or `None` if that takes more than `victims_max` victims.
 fn cover<'a>(
     candidates: &'a [VictimCandidate],
     short: &[u64],
@@ -215,8 +217,8 @@ fn cover<'a>(
     None
 }
 
-/// Lower bound on the number of victims that cover the shortfall, from taking the largest first in
-/// each dimension.
+/// Lower bound on the number of preemption victims needed to free the amounts in `short`. For each
+/// resource, counts the victims needed if the largest are taken first.
 fn fewest(candidates: &[VictimCandidate], short: &[u64]) -> Option<usize> {
     let mut fewest = 1;
     for (dimension, short) in short.iter().enumerate() {
@@ -247,7 +249,8 @@ struct VictimSearch<'a> {
 }
 
 impl VictimSearch<'_> {
-    /// Tries every way to add `count` more candidates, starting at index `from`.
+    /// Tries every way to add `count` more preemption victims from the candidates at index `from`
+    /// and later. Records the cheapest set that frees the amounts in `short`.
     fn choose(&mut self, from: usize, count: usize, short: &[u64]) {
         self.steps += 1;
         if self.steps > STEPS_MAX {
@@ -264,7 +267,8 @@ impl VictimSearch<'_> {
         }
         for position in from..(self.candidates.len() + 1).saturating_sub(count) {
             let one = &self.candidates[position];
-            // Candidates are sorted by priority, so the remaining candidates cannot be better.
+            // Candidates are sorted by ascending priority. Once a candidate's priority exceeds that
+            // of the best victim set so far, no later candidate can give a cheaper set.
             let worse = self.best.as_ref().is_some_and(|(best, _)| one.priority > best.priority);
             if worse {
                 return;

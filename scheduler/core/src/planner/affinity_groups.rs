@@ -14,7 +14,7 @@ use berth_model::command::{Decision, PlaceItem};
 use berth_model::{ContainerId, ContainerVm, FeatureLevel, HostId, RuleKind, Scope, VmState};
 use std::collections::BTreeMap;
 
-/// Maximum number of unplaced container VMs that are scanned for groups per plan.
+/// Maximum number of unplaced container VMs that one plan scans to find affinity groups.
 const SCAN_MAX: usize = 4096;
 const AFFINITY_GROUP_MAX: usize = 64;
 

@@ -29,11 +29,11 @@ use std::sync::Arc;
 /// other commands.
 pub const ITEMS_MAX: usize = 256;
 
-/// A queued container VM: the time at which it started waiting and, if it is a retry, the class of
-/// refused requests that it represents.
+/// A container VM in the planner's queue: the time at which it started waiting and, if it is
+/// retried after a refusal, the group of equivalent refused VMs that it represents.
 #[derive(Clone, Debug)]
 pub(super) struct QueuedVm {
-    /// Timestamp on the caller's clock.
+    /// Time at which the container VM started waiting, on the clock passed to `Planner::plan`.
     pub since: u64,
     pub class: Option<Arc<VmClass>>,
 }
@@ -52,17 +52,18 @@ pub enum PlanOutcome<'a> {
 pub struct Planner {
     pub(super) share: Share,
     pub(super) index: Option<PlacementIndex>,
-    /// Pending decisions were settled, but the placement index counts them until its next sync.
+    /// True if the placement index still counts the capacity of decisions that are no longer
+    /// pending. The next sync of the index releases it.
     stale: bool,
     queue: FairQueue<VmAgeOrder, QueuedVm>,
     pub(super) parked: Parked<Arc<VmClass>, VmAgeOrder, QueuedVm>,
-    /// The class under which each refused container VM is parked.
+    /// For each refused container VM, the key of its group of equivalent requests in `parked`.
     pub(super) parked_in: BTreeMap<ContainerId, Arc<VmClass>>,
     pub(super) requeue_triggers: RequeueTriggers,
     pub(super) open: BTreeMap<u64, OpenPlan>,
     last_number: u64,
-    /// Container VMs in an open plan, with the plan's number. They get no further decisions until
-    /// it is settled.
+    /// Container VMs in a proposed plan whose outcome is not known yet, with the plan's number.
+    /// They get no further decisions until the outcome is reported.
     pub(super) busy: BTreeMap<ContainerId, u64>,
     pub(super) preemptions: Preemptions,
     /// Container VMs whose file server has no host yet, with the time at which they started
@@ -71,7 +72,8 @@ pub struct Planner {
     /// For each container VM, the number of consecutive decisions that the state machine has
     /// rejected.
     pub(super) rejections: BTreeMap<ContainerId, u32>,
-    /// Number of the in-flight plan whose outcome must be known before the next decision is made.
+    /// Number of a proposed plan whose effects the placement index cannot predict. No further
+    /// decision is made until that plan's outcome is known.
     barrier: Option<u64>,
 }
 
@@ -101,8 +103,8 @@ impl Planner {
                         break;
                     }
                 }
-                // The container VM was removed or decided in the meantime. Retry the next refused
-                // request of the same class.
+                // The container VM was removed or got a decision while it was queued. If it was the
+                // retry for a group of equivalent refused VMs, retry the group's next VM instead.
                 Some(_) | None => self.retry_next_in_class(waiting.class.as_ref()),
             }
         }
@@ -157,8 +159,8 @@ impl Planner {
                 Some(Ok(_)) | None => {}
             }
             if let Some(ticket) = ticket {
-                // In an applied plan, only a preemption still has a pending allocation in the
-                // placement index at this point.
+                // If the item was applied and still has a ticket (capacity held in the placement
+                // index), it is a preemption. Keep the ticket until the victims are gone.
                 if accepted {
                     self.preemptions.confirm(item, ticket);
                     continue;
@@ -175,13 +177,14 @@ impl Planner {
                 self.consider(vm, since);
             }
         }
-        // Preempted reservations are removed immediately, and the fleet might not change again, so
-        // check for finished preemptions now.
+        // Applying the plan removed any preempted reservations at once, and no later fleet change
+        // may trigger another check. So look now for preemptions whose victims are all gone.
         self.end_preemptions(fleet, now);
         conflicts
     }
 
-    /// Queues the container VMs whose preemption victims are gone.
+    /// Requeues each preempting container VM whose victims are all gone, and releases the capacity
+    /// held for it in the placement index.
     fn end_preemptions(&mut self, fleet: &Fleet, now: u64) {
         for (container, ticket) in self.preemptions.follow(fleet) {
             self.drop_ticket(ticket);
@@ -206,8 +209,8 @@ impl Planner {
             return;
         }
         let before = Arc::clone(index.fleet());
-        // Settle the pending decisions that the fleet already includes, or they would count twice
-        // until the plan's outcome arrives.
+        // Release the placement index's hold for each proposed decision that the new fleet already
+        // includes. Otherwise its capacity would count twice until the plan's outcome arrives.
         for item in self.open.values_mut().flat_map(|open| &mut open.items) {
             if let Some(ticket) = item.ticket.take_if(|_| is_reflected(fleet, &item.item)) {
                 index.settle(ticket);
@@ -255,7 +258,8 @@ impl Planner {
         index
     }
 
-    /// Removes settled decisions from the placement index.
+    /// Resyncs the placement index if it still counts the capacity of decisions that are no longer
+    /// pending.
     pub(super) fn refresh(&mut self) {
         if std::mem::take(&mut self.stale)
             && let Some(index) = &mut self.index
@@ -265,7 +269,7 @@ impl Planner {
         }
     }
 
-    /// Queues a container VM if it is waiting and has no pending decision.
+    /// Queues a container VM if it is waiting for placement and no decision for it is in flight.
     fn consider(&mut self, vm: &ContainerVm, since: u64) {
         let id = vm.id;
         if !self.share.holds(id) || self.busy.contains_key(&id) || self.preemptions.waits(id) {
@@ -279,8 +283,8 @@ impl Planner {
         }
         if is_unplaced(vm) {
             let before = self.push(vm, QueuedVm { since, class: None });
-            // If the replaced queue entry was the retry for a class of refused requests, retry the
-            // next member of that class instead.
+            // If the replaced queue entry was the retry for a group of equivalent refused VMs,
+            // retry the next VM of that group instead.
             self.retry_next_in_class(before.and_then(|before| before.class).as_ref());
         }
     }
@@ -298,7 +302,7 @@ impl Planner {
         }
     }
 
-    /// Drops the state of a removed container VM.
+    /// Removes a deleted container VM from the planner's queue and other bookkeeping.
     fn forget(&mut self, id: ContainerId, before: &Fleet) {
         self.rejections.remove(&id);
         let Some(class) = self.parked_in.remove(&id) else { return };
@@ -320,8 +324,8 @@ impl Planner {
         }
     }
 
-    /// Defers a container VM until its file server has a host. If the file server was refused, the
-    /// container VM gets the same explanation.
+    /// Defers placing a container VM until the file server of its shared volume has a host. If the
+    /// file server's placement was refused, the container VM is refused with the same explanation.
     fn await_server(
         &mut self,
         vm: &ContainerVm,
@@ -364,7 +368,8 @@ impl Planner {
     }
 }
 
-/// The file server's refusal, unless it is already recorded for `vm`.
+/// Returns the explanation of why the file server `server` could not be placed, unless that
+/// explanation is already recorded for the dependent `vm`.
 fn inherited_refusal<'a>(vm: &ContainerVm, server: &'a ContainerVm) -> Option<&'a Explanation> {
     recorded_refusal(server).filter(|refusal| recorded_refusal(vm) != Some(refusal))
 }

@@ -20,16 +20,17 @@ use berth_model::command::{Decision, PlaceItem};
 use berth_model::{ContainerVm, Explanation, Placement, Rejection};
 use std::sync::Arc;
 
-/// Maximum number of request classes whose refusal is explained per plan, because each explanation
-/// scans every host.
+/// Maximum number of distinct placement refusals that one plan explains, because computing an
+/// explanation scans every host. Equivalent requests share an explanation.
 const EXPLANATIONS_MAX: usize = 8;
-/// Number of consecutive rejections that are tolerated before the planner verifies a VM's decisions
-/// on a copy of the fleet. A single rejection is usually a conflict with another planner.
+/// Number of times in a row that the state machine may reject a VM's placement before the planner
+/// verifies that VM's decisions on a copy of the fleet. A single rejection is usually a conflict
+/// with another planner.
 const REJECTIONS_TOLERATED: u32 = 1;
 
 impl Planner {
-    /// Decides for one container VM. Returns false if the plan has reached `EXPLANATIONS_MAX` and
-    /// must end.
+    /// Makes the placement decision for one container VM. Returns false if the plan must end
+    /// because it has explained `EXPLANATIONS_MAX` refusals.
     pub(super) fn decide(
         &mut self,
         vm: &ContainerVm,
@@ -41,8 +42,9 @@ impl Planner {
         let query = PlacementQuery::of_container(&fleet, vm);
         let is_distrusted =
             self.rejections.get(&vm.id).is_some_and(|it| *it > REJECTIONS_TOLERATED);
-        // For placement rules, the index counts a preempting VM on its host immediately, but the
-        // state machine counts the VM only when it starts.
+        // During a preemption, the placement index and the state machine can disagree about
+        // placement rules: the index counts the preempting VM on its host immediately, but the
+        // state machine only when the VM starts.
         let may_miscount = !query.matched(&fleet).required.is_empty() && self.is_preempting(draft);
         let is_verified = is_distrusted || may_miscount;
         let decided = match vm.datastore.and_then(|_| self.choose_host(vm, &query, draft)) {
@@ -81,7 +83,9 @@ impl Planner {
     ) -> Option<Placement> {
         let reserved =
             query.instead_of.and_then(|id| draft.fleet.reservation(id)).map(|it| it.place.host);
-        // The index counts both a preemptor and its victims, so a reserved host may appear full.
+        // During a preemption, the placement index counts both the preempting VM and its victims,
+        // so the host of this VM's reservation may wrongly appear full. Check that host with a full
+        // scan instead.
         if reserved.is_some() && self.is_preempting(draft) {
             let place = scan::decide(draft.ahead(&self.open), &Guides::default(), query);
             if let Some(place) = place.filter(|place| Some(place.host) == reserved) {
@@ -116,8 +120,8 @@ impl Planner {
         Some((start_at(&draft.fleet, vm, place), self.index.as_mut()?.take(query, place)))
     }
 
-    /// Chooses the first datastore of a pending container VM, or a new datastore for an unused
-    /// delta disk.
+    /// Chooses a datastore for a container VM that has none yet, or another datastore for a delta
+    /// disk that holds no data.
     fn choose_datastore(
         &mut self,
         vm: &ContainerVm,
@@ -130,7 +134,8 @@ impl Planner {
             Some(current) if !fleet.has_unused_delta(vm) || fleet.is_reached_by_all(current) => {
                 None
             }
-            // An equivalent request was already refused in this plan.
+            // This plan already refused an equivalent container VM, so another search for a
+            // datastore would fail too.
             Some(_) if draft.explained.contains_key(&class_of(fleet, vm)) => None,
             Some(_) => index.decide_other_datastore(query, vm),
         }?;
@@ -218,8 +223,9 @@ impl Planner {
         }
     }
 
-    /// Explains the refusal and parks the container VM until a retry is worthwhile. `rejection` is
-    /// the state machine's reason, if the index found a host that the state machine would reject.
+    /// Records why the container VM cannot be placed, and sets it aside until the fleet changes in
+    /// a way that could help. `rejection` is the state machine's reason, if the placement index
+    /// found a host that the state machine would reject.
     fn refuse(
         &mut self,
         vm: &ContainerVm,
@@ -246,8 +252,9 @@ impl Planner {
         {
             explanation.refuse(host, refusal);
         }
-        // An unused delta disk can move to another datastore, whose hosts the explanation does not
-        // cover, so retry after any change.
+        // A delta disk that holds no data can move to another datastore, but the refusal's
+        // explanation covers only the hosts of the current datastore. So retry such a VM after any
+        // kind of fleet change.
         let kinds = match draft.fleet.has_unused_delta(vm) {
             true => ChangeKinds::ALL,
             false => ChangeKinds::for_refusal(&explanation),

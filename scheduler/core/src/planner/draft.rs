@@ -16,12 +16,13 @@ use std::sync::Arc;
 /// Orders container VMs by age, then by id.
 pub(super) type VmAgeOrder = (u64, ContainerId);
 
-/// A class of requests that all get the same placement result while the fleet is unchanged.
+/// Key that groups equivalent container VMs: all VMs with the same key get the same placement
+/// result while the fleet is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct VmClass {
     endpoint: EndpointId,
     image: ImageId,
-    /// `None` if no datastore has been chosen yet.
+    /// Datastore of the VM's delta disk, or `None` if none has been chosen yet.
     datastore: Option<DatastoreId>,
     demand: Demand,
     labels: BTreeMap<String, String>,
@@ -31,7 +32,8 @@ pub(super) struct VmClass {
     has_unused_delta: bool,
 }
 
-/// A plan whose outcome is not known yet.
+/// A batch of placement decisions that was proposed to the Raft log, and whose outcome is not known
+/// yet.
 #[derive(Debug)]
 pub(super) struct OpenPlan {
     pub items: Vec<OpenItem>,
@@ -93,7 +95,8 @@ pub(super) fn is_reflected(fleet: &Fleet, item: &PlaceItem) -> bool {
     match &item.decision {
         Decision::Datastore(datastore) => vm.datastore == Some(*datastore),
         Decision::Host { epoch, .. } | Decision::Bound { epoch, .. } => vm.epoch >= *epoch,
-        // A preemption stays pending in the placement index until the victims have stopped.
+        // A preemption never counts as reflected in the fleet, because the placement index must
+        // hold its capacity until the victims have stopped.
         Decision::Displace { .. } | Decision::Nowhere(_) => false,
     }
 }
@@ -115,7 +118,7 @@ pub(super) fn has_arrived(older: &Fleet, newer: &Fleet, vm: &ContainerVm) -> boo
         && older.container(vm.id).and_then(host_of) != host_of(vm)
 }
 
-/// A plan under construction.
+/// A batch of placement decisions that the planner is still building.
 pub(super) struct DraftPlan {
     pub number: u64,
     pub fleet: Arc<Fleet>,
@@ -124,16 +127,18 @@ pub(super) struct DraftPlan {
     pub more: bool,
     /// See [`super::Plan::disagreements`].
     pub disagreements: Vec<(ContainerId, Rejection)>,
-    /// The last item frees capacity in a way that the placement index cannot predict, so no
-    /// decision may follow until the plan is settled.
+    /// True if the plan's last decision frees capacity in a way that the placement index cannot
+    /// predict. No further decision may be made until the plan's outcome is known.
     pub is_barrier: bool,
-    /// Restart targets per cluster. Built when the first failover from that cluster is decided.
+    /// For each cluster, the host on which its restart plan restarts each container VM. Computed
+    /// when the first failover from that cluster is decided.
     restart_targets: BTreeMap<ClusterId, BTreeMap<ContainerId, HostId>>,
     pub explained: BTreeMap<Arc<VmClass>, Explanation>,
-    /// Built when the first member of an affinity group is decided.
+    /// The waiting container VMs, by affinity group. Computed when the first member of any group is
+    /// placed.
     pub affinity_groups: Option<AffinityGroups>,
-    /// The fleet with all open plans applied. Built when an explanation or an affinity group needs
-    /// it.
+    /// Copy of the fleet with all proposed, uncommitted plans applied. Built on demand, to explain
+    /// a refusal or to place an affinity group.
     ahead: Option<Fleet>,
 }
 
@@ -165,7 +170,8 @@ impl DraftPlan {
         all.any(|open| matches!(open.item.decision, Decision::Displace { .. }))
     }
 
-    /// Applies a new decision to `ahead`, if that has been built.
+    /// Applies a new placement decision to `ahead`, the copy of the fleet that includes uncommitted
+    /// decisions, if that copy has been built.
     pub fn note(&mut self, item: &PlaceItem) {
         if let Some(ahead) = &mut self.ahead {
             // A rejected item allocates nothing in this copy of the fleet, just as in the real
@@ -254,7 +260,8 @@ pub(super) fn class_of(fleet: &Fleet, vm: &ContainerVm) -> VmClass {
     }
 }
 
-/// A file server that needs a host before `vm` gets one.
+/// Returns a file server that `vm` uses and that has no host yet. `vm` is placed only after that
+/// server.
 pub(super) fn awaited_server<'a>(fleet: &'a Fleet, vm: &ContainerVm) -> Option<&'a ContainerVm> {
     if !matches!(vm.state, VmState::Waiting { .. }) {
         return None;

@@ -22,12 +22,13 @@ pub(super) struct FairQueue<K, V> {
     len: usize,
 }
 
-/// Entries of one priority.
+/// The queue's entries that have the same priority.
 #[derive(Clone, Debug)]
 struct PriorityLevel<K, V> {
     /// One queue per endpoint. Empty queues are removed.
     lanes: BTreeMap<EndpointId, BTreeMap<K, V>>,
-    /// The endpoint that was served last.
+    /// The endpoint whose entry was dequeued last. The round robin continues with the next
+    /// endpoint.
     served: Option<EndpointId>,
 }
 

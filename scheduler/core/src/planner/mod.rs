@@ -33,16 +33,18 @@ use berth_model::{ContainerId, Explanation, Rejection};
 /// Placement decisions that were made from one state of the fleet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// Identifies the plan in [`Planner::settle`].
+    /// Sequence number of the plan. The caller passes it to [`Planner::settle`] with the plan's
+    /// outcome.
     pub number: u64,
     pub planned_at: u64,
     pub items: Vec<PlaceItem>,
     /// For each item, the time at which the planner first saw the item's container VM waiting for
     /// this decision.
     pub since: Vec<u64>,
-    /// Explanations of the refusals in this round, including refusals that were already recorded.
+    /// Explanations for all container VMs that this plan could not place, including refusals that
+    /// the fleet had already recorded.
     pub refusals: Vec<Explanation>,
-    /// More container VMs are waiting than fit in this plan.
+    /// True if more container VMs are waiting for a decision than fit in this plan.
     pub more: bool,
     /// Decisions that [`Fleet::apply`](crate::fleet::Fleet::apply) would have rejected on the same
     /// fleet, and that were therefore not proposed. Each is a bug in the planner or in the state

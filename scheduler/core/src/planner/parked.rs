@@ -17,17 +17,19 @@ pub(super) struct Parked<C, K, V> {
     classes: BTreeMap<C, ParkedClass<K, V>>,
 }
 
-/// The parked requests of one class.
+/// A group of equivalent refused placement requests that wait for a retry.
 #[derive(Clone, Debug)]
 struct ParkedClass<K, V> {
     endpoint: EndpointId,
-    /// Kinds of change that trigger a retry, if they happen after `since`.
+    /// Kinds of fleet change that trigger a retry of these refused requests, if the change happens
+    /// after `since`.
     kinds: ChangeKinds,
     since: u64,
     members: BTreeMap<K, V>,
 }
 
-/// The reason and time of a refusal.
+/// Details of a placement refusal: the endpoint, the time, and the kinds of fleet change that could
+/// resolve it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ParkedRefusal {
     pub endpoint: EndpointId,
@@ -60,7 +62,7 @@ impl<C: Ord + Clone, K: Ord, V> Parked<C, K, V> {
         class.members.insert(key, value);
     }
 
-    /// Removes a request from its class.
+    /// Removes a refused request from `class`, its group of equivalent requests.
     pub fn remove(&mut self, class: &C, key: &K) -> Option<V> {
         let found = self.classes.get_mut(class)?;
         let value = found.members.remove(key);
@@ -70,8 +72,8 @@ impl<C: Ord + Clone, K: Ord, V> Parked<C, K, V> {
         value
     }
 
-    /// Removes and returns the first request of each class for which a relevant change has
-    /// happened.
+    /// Removes and returns the first request of each group of equivalent refused requests, if the
+    /// fleet has changed in a way that could admit that group.
     pub fn take_retries(&mut self, triggers: &RequeueTriggers) -> Vec<(K, V)> {
         let mut found = Vec::new();
         self.classes.retain(|_, class| {
@@ -84,8 +86,8 @@ impl<C: Ord + Clone, K: Ord, V> Parked<C, K, V> {
         found
     }
 
-    /// Removes and returns the next request of a class. Call it after a member was placed or
-    /// removed.
+    /// Removes and returns the next request in a group of equivalent refused requests. Call it
+    /// after another member of the group was placed or removed.
     pub fn next(&mut self, class: &C) -> Option<(K, V)> {
         let found = self.classes.get_mut(class)?;
         let next = found.members.pop_first();

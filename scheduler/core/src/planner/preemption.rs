@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Debug, Default)]
 pub(super) struct Preemptions {
     by_container: BTreeMap<ContainerId, PendingPreemption>,
-    /// Victims that an earlier leader preempted and that are still on their host.
+    /// Container VMs that an earlier Raft leader preempted and that have not left their host yet.
     leaving: BTreeSet<ContainerId>,
 }
 
@@ -27,7 +27,8 @@ struct PendingPreemption {
 }
 
 impl Preemptions {
-    /// Records the victims that an earlier leader preempted.
+    /// Records the container VMs that an earlier Raft leader preempted and that have not left their
+    /// host yet.
     pub fn find(&mut self, fleet: &Fleet) {
         let leaving = fleet.containers().filter(|vm| vm.displaced && is_on(fleet, vm.id, None));
         self.leaving = leaving.map(|vm| vm.id).collect();
@@ -47,15 +48,16 @@ impl Preemptions {
         self.by_container.contains_key(&container)
     }
 
-    /// Records a preemption whose decision was applied.
+    /// Starts tracking a preemption once the state machine has applied it. `ticket` holds the
+    /// preempting VM's capacity in the placement index until the victims have stopped.
     pub fn confirm(&mut self, item: PlaceItem, ticket: Ticket) {
         if let Decision::Displace { host, victims } = item.decision {
             self.by_container.insert(item.container, PendingPreemption { host, victims, ticket });
         }
     }
 
-    /// Removes and returns the finished preemptions: the victims have stopped, or the preemptor has
-    /// stopped waiting.
+    /// Removes and returns the finished preemptions: all victims have stopped, or the preempting VM
+    /// no longer waits for a host.
     pub fn follow(&mut self, fleet: &Fleet) -> Vec<(ContainerId, Ticket)> {
         self.leaving.retain(|id| is_on(fleet, *id, None));
         let over: Vec<ContainerId> = self
@@ -70,7 +72,8 @@ impl Preemptions {
 }
 
 impl PendingPreemption {
-    /// Whether all victims have left the host, or the preemptor has stopped waiting.
+    /// Whether all preemption victims have left the host, or the preempting VM `container` no
+    /// longer waits for a host.
     fn is_over(&self, fleet: &Fleet, container: ContainerId) -> bool {
         let waits = fleet.container(container).is_some_and(super::draft::is_unplaced);
         let is_present = |victim: &Victim| match victim {

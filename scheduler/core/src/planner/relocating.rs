@@ -12,7 +12,9 @@ use crate::placement::{PlacementIndex, PlacementQuery};
 use berth_model::availability::HaPolicy;
 use berth_model::{ContainerVm, Placement};
 
-/// Returns the preferred placement after failures, or `None` to fall back to normal placement.
+/// Returns the host that a failed container VM's restart limits call for: its current host until
+/// the restarts there are used up, then a host where it has not recently failed. `None` falls back
+/// to normal placement.
 pub(super) fn after_failures(
     index: &mut PlacementIndex,
     query: &PlacementQuery<'_>,

@@ -47,7 +47,8 @@ impl ChangeKinds {
         self.0 & other.0 != 0
     }
 
-    /// The kinds of change that could resolve a refusal by `filter`.
+    /// The kinds of fleet change that could admit a request that the placement filter `filter`
+    /// refused.
     const fn triggers_for(filter: Filter) -> ChangeKinds {
         let kinds = match filter {
             Filter::Availability | Filter::Capacity => ChangeKinds::HOSTS,
@@ -60,8 +61,8 @@ impl ChangeKinds {
         kinds.and(ChangeKinds::TOPOLOGY)
     }
 
-    /// The kinds of change that could resolve this refusal. All kinds if the explanation names no
-    /// filter.
+    /// The kinds of fleet change that could admit a request that was refused with `explanation`.
+    /// All kinds if the explanation names no placement filter.
     pub fn for_refusal(explanation: &Explanation) -> ChangeKinds {
         if explanation.refused.is_empty() {
             return ChangeKinds::ALL;
@@ -71,13 +72,14 @@ impl ChangeKinds {
     }
 }
 
-/// The last occurrence of each kind of change, on a logical clock that counts observed changes.
+/// Records when each kind of fleet change last occurred, to decide which refused placements to
+/// retry. Time is a logical clock that counts observed changes.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RequeueTriggers {
     clock: u64,
     last: [u64; ChangeKinds::EACH.len()],
     quotas: BTreeMap<EndpointId, u64>,
-    /// Highest priority of any container VM that has been refused.
+    /// Highest priority of any container VM whose placement has been refused.
     highest_priority: Option<i16>,
 }
 
@@ -87,7 +89,8 @@ impl RequeueTriggers {
         self.clock
     }
 
-    /// Records the changes between two fleets.
+    /// Records which kinds of change between the fleet states `older` and `newer` could admit a
+    /// refused request.
     pub fn note(&mut self, older: &Fleet, newer: &Fleet) {
         self.clock += 1;
         let diff = newer.diff(older);
@@ -99,7 +102,8 @@ impl RequeueTriggers {
             (Some(before), Some(after)) => has_more_room(before, after),
             (None, _) | (_, None) => true,
         };
-        // An allocation and a release in the same step can cancel out in the totals.
+        // Ask the fleet whether capacity was released since `older`. Comparing host totals would
+        // miss a release that an allocation has cancelled out.
         let has_freed = newer.opportunity() > older.index();
         let roomier = has_freed
             || diff.hosts.iter().copied().any(better)
@@ -129,7 +133,8 @@ impl RequeueTriggers {
         }
     }
 
-    /// Records that `endpoint` released resources, even if its usage totals do not show it.
+    /// Records that `endpoint` released resources, so that its requests refused for quota are
+    /// retried, even if its total usage did not fall.
     pub fn note_usage_drop(&mut self, endpoint: EndpointId) {
         self.quotas.insert(endpoint, self.clock);
     }
@@ -138,15 +143,16 @@ impl RequeueTriggers {
         self.highest_priority = self.highest_priority.max(Some(priority));
     }
 
-    /// Records a newly placed container VM. Triggers a retry if a refused request has a higher
-    /// priority and could preempt it.
+    /// Records the priority of a newly placed container VM. Triggers a retry of refused requests if
+    /// any of them has a higher priority and so could preempt that VM.
     pub fn note_victim(&mut self, priority: i16) {
         if Some(priority) < self.highest_priority {
             self.mark(ChangeKinds::HOSTS);
         }
     }
 
-    /// Records that a pending decision of this planner was dropped, which frees its allocations.
+    /// Records that one of this planner's uncommitted placements was dropped. The capacity that it
+    /// held may admit a refused request.
     pub fn note_dropped(&mut self) {
         self.clock += 1;
         self.mark(ChangeKinds::ALL);
@@ -189,8 +195,8 @@ mod tests {
     use super::*;
     use crate::fleet::testing::*;
 
-    /// Returns the triggers after recording one fleet change. Refusals at time 0 precede that
-    /// change.
+    /// Returns `RequeueTriggers` that have recorded the change from `before` to `after`. A refusal
+    /// at logical time 0 counts as older than that change.
     fn noted(before: &Fleet, after: &Fleet) -> RequeueTriggers {
         let mut triggers = RequeueTriggers::default();
         triggers.note(before, after);

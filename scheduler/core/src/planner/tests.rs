@@ -85,7 +85,7 @@ fn allow_preemption(cell: &mut Cell) {
     cell.apply(CommandBody::SetPolicy { cluster: CLUSTER, policy }).unwrap();
 }
 
-/// A cell and a planner that follows it.
+/// A test cell, and a planner that places its container VMs.
 struct Scenario {
     cell: Cell,
     planner: Planner,
@@ -228,7 +228,8 @@ fn refused_vm_is_retried_only_after_relevant_change() {
     let mut scenario = Scenario::of(cell);
     assert!(scenario.step().starts_with("vm-2: 0 of 1 hosts fit"));
     assert_eq!(scenario.plan().refusals, []);
-    // Creating another container VM frees nothing, so there is no retry.
+    // Creating another container VM frees no capacity, so the planner does not retry the refused
+    // VM 2.
     scenario.cell.create(3, 100, demand());
     assert_eq!(scenario.plan().refusals, []);
     scenario.cell.exited(1, 1, epoch, 0);
@@ -273,7 +274,8 @@ fn retry_of_equivalent_refused_vms_stops_at_first_new_refusal() {
     scenario.cell.exited(1, 1, epoch, 0);
     let plan = scenario.plan();
     assert_eq!(plan.items[0].container, vm_id(2));
-    // Only the next equivalent request was retried, and it was refused.
+    // After placing VM 2, the planner retried only one more of the equivalent waiting VMs, and
+    // stopped when that VM was refused.
     assert_eq!(plan.refusals.len(), 1);
 }
 
@@ -295,8 +297,8 @@ fn capacity_freed_while_refusals_are_in_flight_goes_to_all_vms_that_fit() {
 }
 
 /// Two container VMs wait for capacity that suffices for only one. The first VM starts and exits
-/// between two fleet states that the planner sees, so the totals do not change. Checks that the
-/// second VM is still placed.
+/// between two fleet states that the planner sees, so the total allocations look unchanged. Checks
+/// that the planner still places the second VM.
 fn check_swap(restrict: impl FnOnce(&mut Cell)) {
     let mut cell = Cell::shared(1);
     restrict(&mut cell);
@@ -400,7 +402,7 @@ fn plan_size_is_capped_and_remaining_work_is_reported() {
         let results = scenario.apply(plan);
         assert!(results.iter().all(Result::is_ok));
     }
-    // The outcomes may arrive in any order.
+    // Report the outcomes of the two plans in reverse order, which the planner must tolerate.
     for plan in [&second, &first] {
         let results: Vec<_> = plan.items.iter().map(|item| Ok(item.container)).collect();
         assert_eq!(scenario.settle(plan, &results), 0);
@@ -464,7 +466,7 @@ fn preemptor_waits_for_victim_and_takes_freed_capacity() {
     let mut scenario = Scenario::of(cell);
     assert_eq!(scenario.step(), "vm-2: on host 1 vm-1 give way\n");
     assert!(scenario.cell.fleet.container(vm_id(1)).unwrap().displaced);
-    // The preemptor gets no further decision until its victim has stopped.
+    // The planner makes no further decision for the preempting VM until its victim has stopped.
     assert_eq!(scenario.step(), "");
     scenario.cell.exited(1, 1, epoch, 143);
     let text = scenario.step();

@@ -7,9 +7,11 @@ use berth_model::{ClusterId, Demand, EndpointId, Host, HostId, HostState, Placem
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-/// Budget of placement decisions for simulating host losses: about two seconds.
+/// Maximum number of placement decisions that one capacity query spends on simulating host losses.
+/// They take about two seconds.
 const DECISIONS_MAX: u64 = 2_000_000;
-/// Minimum number of host losses to simulate, even if that exceeds the budget.
+/// Minimum number of host losses that a capacity query simulates, even if that exceeds
+/// `DECISIONS_MAX`.
 const LOSSES_MIN: u64 = 8;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -18,9 +20,11 @@ pub struct Capacity {
     pub revision_index: u64,
     /// Number of additional placements that fit, capped at the query's limit (`most`).
     pub now: u64,
-    /// Number of additional placements that fit in each cluster on its own.
+    /// For each cluster, the number of additional VMs of the queried size that fit if only that
+    /// cluster is used.
     pub clusters: ByCluster,
-    /// `None` if no host is connected.
+    /// The capacity that remains after the worst loss of a single host. `None` if no host is
+    /// connected.
     pub after_loss: Option<AfterLoss>,
 }
 
@@ -28,7 +32,7 @@ pub struct Capacity {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AfterLoss {
     pub host: HostId,
-    /// Number of additional placements that fit after the loss.
+    /// Number of additional VMs of the queried size that fit after `host` is lost.
     pub fit: u64,
     /// Number of the lost host's container VMs that would not be restarted elsewhere.
     pub homeless: u64,
@@ -98,7 +102,8 @@ fn worst_loss(
     worst
 }
 
-/// Number of placements of this shape that would fit on the empty host, by CPU and memory.
+/// Number of VMs with `demand` that would fit on `host` if it were empty, counting only CPU and
+/// memory.
 fn max_placements(fleet: &Fleet, host: &Host, demand: &Demand) -> u64 {
     let (limit, charge) = (fleet.limit_of_host(host), demand.charge(host.facts.vm_overhead));
     let cpu = limit.cpu.0.checked_div(charge.cpu.0).unwrap_or(u64::MAX);

@@ -18,8 +18,8 @@ pub struct Trial {
     pub victims: Vec<Victim>,
 }
 
-/// Simulates creating and starting a container VM. Fails if either step would be rejected for a
-/// reason other than a quota.
+/// Simulates creating and starting a container VM. Fails if the state machine would reject either
+/// step, except for an exceeded quota.
 pub fn trial(fleet: &Fleet, owner: EndpointId, new: NewContainer) -> Result<Trial, Rejection> {
     let (id, spec) = (new.id, new.spec.clone());
     let mut after = Simulation::of(Arc::new(fleet.with_image_everywhere(owner, spec.image)));

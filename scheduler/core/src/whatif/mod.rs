@@ -53,5 +53,6 @@ pub fn answer(fleet: &Arc<Fleet>, query: &WhatIfQuery) -> WhatIfResult {
     }
 }
 
-/// Number of additional placements that fit in each cluster on its own.
+/// For each cluster, the number of additional VMs of the queried size that fit if only that cluster
+/// is used.
 pub type ByCluster = Vec<(ClusterId, u64)>;

@@ -20,7 +20,8 @@ use std::sync::Arc;
 pub struct Moves {
     /// Log index of the fleet on which the result was computed.
     pub revision_index: u64,
-    /// Container VMs by priority and age, and then reservations.
+    /// The predicted moves: first the container VMs, sorted by priority and age, and then the
+    /// reservations.
     pub moves: Vec<Move>,
     /// Clusters in which the HA circuit breaker would trip, or in which automatic failover is
     /// turned off. Their restarts wait for an operator.
@@ -31,8 +32,8 @@ pub struct Moves {
 pub struct Move {
     pub subject: MoveSubject,
     pub from: HostId,
-    /// The new placement, or why there is none. The explanation is empty if `blocker` is the
-    /// reason.
+    /// The predicted new placement, or the explanation of why no host fits. The explanation is
+    /// empty if `blocker` gives another reason why the move is impossible.
     pub to: Result<Placement, Box<Explanation>>,
     /// Why the container VM or reservation cannot move, if the reason is not the lack of a suitable
     /// host.
@@ -155,8 +156,9 @@ fn container_moves(
     placed.into_iter().map(outcome).collect()
 }
 
-/// Finds new placements for the reservations on these hosts. After a loss they may use the failover
-/// capacity, because admission control has reserved it for their future container VMs.
+/// Finds new placements for the reservations on `hosts`. After a host loss, the reservations may
+/// use the cluster's failover capacity, because admission control set it aside for their future
+/// container VMs.
 fn reservation_moves(mut after: Simulation, hosts: &[HostId], is_loss: bool) -> Vec<Move> {
     let before = Arc::clone(&after.fleet);
     let all = before.reservations().filter(|reservation| !reservation.is_for_migration());

@@ -19,11 +19,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 const STEP_MS: u64 = 1000;
-/// Simulated time that is skipped when a drain stalls. Exceeds both the migration planner's longest
-/// back-off and its wait for a system VM that is in use.
+/// Time by which the simulated clock jumps when a drain makes no progress. Exceeds both the
+/// migration planner's longest back-off and its wait for a system VM that is in use.
 const PAUSE_MS: u64 = 3_600_000;
-/// Guards against endless loops. Real failovers and drains take a few steps per wave of restarts or
-/// moves.
+/// Maximum number of simulation steps, as a guard against endless loops. Real failovers and drains
+/// take a few steps per wave of restarts or moves.
 const STEPS_MAX: u32 = 10_000;
 
 pub(super) struct Simulation {
@@ -34,7 +34,7 @@ pub(super) struct Simulation {
     /// The simulated cell's time. To keep reservations from expiring, it advances only as needed to
     /// reach delayed restarts.
     time: Timestamp,
-    /// The container VMs whose nodes may have something to report.
+    /// Container VMs for which the simulated nodes may have a state change to report.
     changed: BTreeSet<ContainerId>,
 }
 
@@ -99,8 +99,8 @@ impl Simulation {
         }
     }
 
-    /// Runs the nodes, the planner and the mover until `host` is empty or there is no more
-    /// progress.
+    /// Runs the simulated nodes, the placement planner and the migration planner until `host` is
+    /// empty or there is no more progress.
     pub fn drain(&mut self, host: HostId) {
         self.command(CommandBody::DrainHost { host });
         self.changed.extend(self.fleet.placed_on(host).map(|vm| vm.id));
@@ -124,7 +124,9 @@ impl Simulation {
         self.planner.into_index(&self.fleet)
     }
 
-    /// Skips to the next restart of a lost container VM, which may wait for its dependencies.
+    /// Advances the simulated clock to the next delayed restart of a container VM whose host was
+    /// lost. A restart may be delayed to wait for the VM's dependencies. Returns false if no
+    /// restart is delayed.
     fn await_restart(&mut self) -> bool {
         let due = self.fleet.recovering().filter_map(|vm| vm.restarts.due).min();
         let Some(due) = due.filter(|due| *due > self.time) else { return false };
@@ -133,9 +135,9 @@ impl Simulation {
         true
     }
 
-    /// Fences the container VMs on dead hosts that have become eligible for failover, for example
-    /// because another VM under the same placement rule failed over. Returns whether any were
-    /// fenced.
+    /// Fences those container VMs on dead hosts that have since become eligible for failover, for
+    /// example because another VM under the same placement rule failed over. Returns whether any VM
+    /// was fenced.
     fn fence(&mut self) -> bool {
         let before = Arc::clone(&self.fleet);
         let due =
@@ -146,8 +148,9 @@ impl Simulation {
         fenced.filter(Result::is_ok).count() > 0
     }
 
-    /// Acts as the leader's controller, which stops unused file servers only after a delay. Returns
-    /// whether anything changed.
+    /// Reconciles the file servers of shared volumes, as the leader's controller does. That
+    /// controller stops unused servers only after a delay, so they are stopped only if
+    /// `stops_unused` is set. Returns whether any container VM changed.
     fn reconcile_file_servers(&mut self, stops_unused: bool) -> bool {
         let before = Arc::clone(&self.fleet);
         for volume in before.shared_volumes() {
@@ -159,7 +162,8 @@ impl Simulation {
         self.fleet.containers_changed(&before).next().is_some()
     }
 
-    /// Simulates the nodes' reports. Returns whether any node reported something.
+    /// Simulates the nodes' reports of VM state changes. Returns whether any node reported a
+    /// change.
     fn report(&mut self) -> bool {
         let mut reports: BTreeMap<HostId, Vec<Fact>> = BTreeMap::new();
         let changed = std::mem::take(&mut self.changed);

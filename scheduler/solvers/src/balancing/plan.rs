@@ -25,7 +25,8 @@ pub struct Move {
     pub cost: u64,
 }
 
-/// A sequence of migrations, each of which is legal after the earlier migrations.
+/// A sequence of live migrations. Each respects host capacity and placement rules once the earlier
+/// migrations are done.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
     pub moves: Vec<Move>,
@@ -53,8 +54,8 @@ pub fn plan(
     let search = MoveSearch::new(&start, settings);
     let target_spread = u64::from(settings.target).saturating_mul(start.count());
     let mut plan = unchanged;
-    // If the refined moves cannot be ordered, the plan falls back to the greedy moves, which are
-    // legal in the order in which they were found.
+    // If the refined moves have no order in which each fits on its target host, the plan falls back
+    // to the moves of the greedy search, which fit in the order in which they were found.
     let mut state = start.clone();
     for round in 0..ROUNDS {
         let already_planned = plan.moves.len();
@@ -78,7 +79,8 @@ pub fn plan(
     plan
 }
 
-/// Runs the greedy search a last time, so that planning again from the result finds no move.
+/// Runs the greedy search for moves once more after the last refinement, so that balancing the
+/// resulting placement again finds no further move.
 fn finish_greedily(
     plan: &mut Plan,
     state: &mut BalanceState<'_>,

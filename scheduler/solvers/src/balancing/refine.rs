@@ -77,8 +77,8 @@ impl<A: Fn(usize, usize, &[usize]) -> bool> Refiner<'_, '_, '_, A> {
         }
     }
 
-    /// Swaps the targets of pairs of moved container VMs. A cheap estimate rules out nearly all
-    /// pairs first.
+    /// Swaps the target hosts of pairs of moved container VMs where that lowers the imbalance. A
+    /// cheap estimate rules out nearly all pairs first.
     fn exchange(&mut self) {
         let moved = self.moved();
         let mut weights = DimensionWeights::of(self.state);
@@ -111,7 +111,8 @@ impl<A: Fn(usize, usize, &[usize]) -> bool> Refiner<'_, '_, '_, A> {
         change(self.state.at[one], one, other) + change(self.state.at[other], other, one)
     }
 
-    /// Tries to replace each moved container VM with another VM from the same source host.
+    /// For each container VM that the plan moves, tries moving another VM from the same source host
+    /// instead.
     fn substitute(&mut self) {
         for vm in self.moved() {
             let (home, target) = (self.state.vms[vm].host, self.state.at[vm]);
@@ -125,8 +126,8 @@ impl<A: Fn(usize, usize, &[usize]) -> bool> Refiner<'_, '_, '_, A> {
         }
     }
 
-    /// Applies both moves if they lower the imbalance and the result is legal. Returns whether they
-    /// were applied.
+    /// Applies two (VM, target host) moves if together they lower the load imbalance and respect
+    /// host capacity and placement rules. Returns whether they were applied.
     fn try_shifts(&mut self, shifts: [(usize, usize); 2]) -> bool {
         let before = self.state.spread();
         let previous = shifts.map(|(vm, _)| (vm, self.state.at[vm]));
@@ -143,8 +144,9 @@ impl<A: Fn(usize, usize, &[usize]) -> bool> Refiner<'_, '_, '_, A> {
         legal
     }
 
-    /// Drops moves that are not worth their cost. Also drops the least useful moves for as long as
-    /// the imbalance times the number of hosts stays within `target_spread`.
+    /// Drops planned moves that reduce the imbalance too little to justify a migration. Also drops
+    /// the least useful moves for as long as the imbalance times the number of hosts stays within
+    /// `target_spread`.
     fn drop_needless(&mut self, target_spread: u64) {
         loop {
             let current_spread = self.state.spread();

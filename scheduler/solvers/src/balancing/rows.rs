@@ -14,7 +14,8 @@ pub struct HostRow {
     pub size: Resources,
     /// Allocatable CPU and memory, after overcommit and reserves.
     pub limit: Resources,
-    /// Load on the host from anything that has no [`VmRow`].
+    /// CPU and memory usage on the host by anything that is not listed as a [`VmRow`], and that
+    /// balancing therefore cannot move.
     pub held_load: Resources,
     /// Resources allocated on the host to anything that has no [`VmRow`].
     pub held_charge: Resources,

@@ -10,7 +10,7 @@ use super::search::MoveSearch;
 use super::state::BalanceState;
 
 /// Orders the moves that take `state` to `goal`, the final host of each container VM. Among the
-/// moves that fit, the move with the largest gain is first.
+/// moves that fit on their target host, the move that reduces the imbalance most goes first.
 pub fn schedule(
     mut state: BalanceState<'_>,
     goal: &[usize],

@@ -19,26 +19,27 @@ use super::state::{BalanceState, HostShares, Reciprocal, cost};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
-/// A move whose gain covers its cost.
+/// A move of a VM to another host that reduces the imbalance enough to justify the migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BestMove {
     pub vm: usize,
     pub to: usize,
 }
 
-/// The inputs that stay constant while one plan is computed.
+/// The inputs of the search for moves that stay constant while one balancing plan is computed.
 pub struct MoveSearch<'a> {
     settings: &'a Settings,
-    /// Possible target hosts, grouped by size, so that a VM's share is computed once per size.
+    /// Possible target hosts, grouped by host size, so that a VM's load as a fraction of the host
+    /// is computed once per size.
     targets_by_size: Vec<(Reciprocal, Vec<usize>)>,
     costs: Vec<u64>,
 }
 
-/// Number of fractional bits in the fixed-point weights.
+/// Number of fractional bits in the fixed-point values of [`DimensionWeights`].
 const WEIGHT_BITS: u32 = 32;
 
-/// The current weights of CPU and memory: the derivative of the imbalance with respect to the sum
-/// of the hosts' squared shares.
+/// How much a change of CPU load and of memory load currently affects the imbalance. Each weight is
+/// the derivative of the imbalance with respect to the sum of the hosts' squared utilisations.
 pub struct DimensionWeights {
     cpu: i128,
     memory: i128,
@@ -50,9 +51,10 @@ impl DimensionWeights {
         DimensionWeights::at_least(state, 1)
     }
 
-    /// Returns weights that treat each dimension as at least a quarter as uneven as the other, or
-    /// `None` if that is already true. The derivative of a nearly even dimension would otherwise
-    /// penalise every move heavily, whatever the gain in the other dimension.
+    /// Returns weights computed as if the standard deviation of each resource (CPU, memory) were at
+    /// least a quarter of the other's, or `None` if it already is. Otherwise a nearly balanced
+    /// resource gets a huge weight that penalises every move, however much the move helps the other
+    /// resource.
     fn tempered(state: &BalanceState<'_>) -> Option<DimensionWeights> {
         let hosts = state.count().max(1);
         let (cpu, memory) = (state.cpu.spread(hosts), state.memory.spread(hosts));
@@ -127,7 +129,8 @@ impl<'a> MoveSearch<'a> {
         self.settings
     }
 
-    /// Returns the best move that is worth its cost. `allowed` is checked last, for few candidates.
+    /// Returns the VM move with the best reduction of the imbalance, among the moves that justify
+    /// their migration cost. The rule check `allowed` runs last, so only for a few candidates.
     pub fn best(
         &self,
         state: &BalanceState<'_>,
@@ -152,7 +155,8 @@ impl<'a> MoveSearch<'a> {
             .filter_map(|vm| Some((self.bound(state, &weights, &idlest, vm)?, Reverse(vm))))
             .filter(|(bound, _)| *bound > 0)
             .collect();
-        // A heap avoids a full sort: only the first few candidates are evaluated.
+        // Use a heap instead of sorting all VMs by their best possible gain, because only the first
+        // few are evaluated.
         let mut order = BinaryHeap::from(bounds);
         let current_spread = state.spread();
         let mut best: Option<(i128, BestMove)> = None;
@@ -169,8 +173,8 @@ impl<'a> MoveSearch<'a> {
         best.map(|(_, found)| found)
     }
 
-    /// Returns an upper bound on the net gain of moving `vm` to any of `targets`, which has one
-    /// list per host size.
+    /// Returns an upper bound on the reduction of the imbalance, minus the migration cost, from
+    /// moving `vm` to any of `targets`. `targets` has one list of host loads per host size.
     fn bound<T: AsRef<[HostShares]>>(
         &self,
         state: &BalanceState<'_>,
@@ -196,7 +200,8 @@ impl<'a> MoveSearch<'a> {
         i128::from(self.costs[vm]) << WEIGHT_BITS
     }
 
-    /// Finds the best target for `vm`, and stores it in `best` if it beats the current best move.
+    /// Finds the best target host for `vm`, and stores that move in `best` if it beats the current
+    /// best move.
     fn target(
         &self,
         state: &BalanceState<'_>,
@@ -226,8 +231,8 @@ impl<'a> MoveSearch<'a> {
         }
     }
 
-    /// Returns whether the exact gain of the move covers its cost. The estimate is only for
-    /// ranking.
+    /// Returns whether moving `vm` to host `to` reduces the imbalance by at least the migration's
+    /// cost. Uses the exact reduction, not the estimate by which moves are ranked.
     fn gain_covers_cost(
         &self,
         state: &BalanceState<'_>,
@@ -239,7 +244,8 @@ impl<'a> MoveSearch<'a> {
     }
 }
 
-/// Returns the lowest CPU share and the lowest memory share among `hosts`.
+/// Returns the lowest CPU utilisation and the lowest memory utilisation among `hosts`, which may
+/// come from different hosts.
 fn idlest(state: &BalanceState<'_>, hosts: &[usize]) -> HostShares {
     let least = |of: fn(&HostShares) -> u64| {
         hosts.iter().map(|&host| of(&state.shares[host])).min().unwrap_or(0)
@@ -247,8 +253,8 @@ fn idlest(state: &BalanceState<'_>, hosts: &[usize]) -> HostShares {
     HostShares { cpu: least(|shares| shares.cpu), memory: least(|shares| shares.memory) }
 }
 
-/// Returns the Pareto front of the least loaded hosts. If only balance counts, the best target for
-/// any load is on this front.
+/// Returns the Pareto front of the hosts' loads: the loads for which no other host is lower in both
+/// CPU and memory. If only balance counts, the best target host for any VM is on this front.
 fn skyline(state: &BalanceState<'_>, hosts: &[usize]) -> Vec<HostShares> {
     let mut all: Vec<HostShares> = hosts.iter().map(|&host| state.shares[host]).collect();
     all.sort_unstable_by_key(|shares| (shares.cpu, shares.memory));

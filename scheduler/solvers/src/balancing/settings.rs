@@ -13,8 +13,9 @@
 pub struct Settings {
     /// Imbalance above which balancing starts, in millionths, 0 to 2,000,000.
     pub threshold: u32,
-    /// Imbalance at which planning stops, in millionths, at most `threshold`. The gap between the
-    /// two values is hysteresis: it keeps small load changes from triggering balancing again.
+    /// Load imbalance at which balancing stops adding moves, in millionths, at most `threshold`.
+    /// The gap between the two values is hysteresis: it keeps small load changes from triggering
+    /// balancing again.
     pub target: u32,
     /// Minimum reduction of the imbalance for any move, in millionths times the number of hosts, 1
     /// to 10,000,000.
@@ -24,7 +25,7 @@ pub struct Settings {
     pub cost_per_gib: u32,
     /// Maximum number of moves in a plan, 0 to 1,000,000.
     pub moves: u32,
-    /// Maximum number of refinement passes over a plan, 0 to 100.
+    /// Maximum number of passes that try to improve the moves of a balancing plan, 0 to 100.
     pub passes: u32,
 }
 

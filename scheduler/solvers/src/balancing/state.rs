@@ -12,10 +12,10 @@
 use super::rows::{HostRow, Imbalance, VmRow};
 use berth_model::{Bytes, Resources};
 
-/// A share of 100 %. Shares are in millionths.
+/// Fixed-point value of 100 % utilisation of a host. Utilisation is in millionths.
 pub const ONE: u64 = 1_000_000;
 
-/// Sum and sum of squares of all hosts' shares in one dimension.
+/// Sum and sum of squares of all hosts' utilisation of one resource, CPU or memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sums {
     pub shares: u64,
@@ -33,7 +33,8 @@ impl Sums {
         self.squares -= u128::from(share) * u128::from(share);
     }
 
-    /// The standard deviation times the number of hosts, in millionths.
+    /// The standard deviation of the hosts' utilisation, in millionths, multiplied by the number of
+    /// hosts.
     pub fn spread(&self, hosts: u64) -> u64 {
         let shares = u128::from(self.shares);
         let deviation = (u128::from(hosts) * self.squares).saturating_sub(shares * shares);
@@ -41,7 +42,7 @@ impl Sums {
     }
 }
 
-/// The used shares of one host's CPU and memory, in millionths.
+/// One host's CPU and memory utilisation, in millionths of its size.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HostShares {
     pub cpu: u64,
@@ -57,16 +58,17 @@ impl HostShares {
     }
 }
 
-/// The reciprocal of a host's size, so that computing a share costs one multiplication. The results
-/// are slightly below the exact shares, which is fine for ranking because all candidates use the
-/// same function.
+/// The reciprocal of a host's size, so that converting a load to a fraction of the host costs one
+/// multiplication. The results are slightly too low, which is fine for ranking moves because all
+/// candidates are computed the same way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Reciprocal {
     cpu: u64,
     memory: u64,
 }
 
-/// Number of fractional bits in a [`Reciprocal`], chosen so that a size of 1 does not overflow.
+/// Number of fractional bits in a [`Reciprocal`], chosen so that the reciprocal of a host size of 1
+/// does not overflow.
 const RECIPROCAL_BITS: u32 = 43;
 
 impl Reciprocal {
@@ -84,7 +86,8 @@ impl Reciprocal {
     }
 }
 
-/// Returns `part / whole` in millionths, capped at 1,000 times `whole` to keep the sums small.
+/// Returns `part / whole` in millionths. `part` is capped at 1,000 times `whole`, to keep the sums
+/// over all hosts small.
 fn share(part: u64, whole: u64) -> u64 {
     if part == 0 {
         return 0;
@@ -145,7 +148,8 @@ impl<'a> BalanceState<'a> {
         self.hosts.len() as u64
     }
 
-    /// Returns the imbalance times the number of hosts. Plans minimise this value.
+    /// Returns the hosts' load imbalance times the number of hosts. Balancing plans minimise this
+    /// value.
     pub fn spread(&self) -> u64 {
         self.cpu.spread(self.count()) + self.memory.spread(self.count())
     }
@@ -158,8 +162,8 @@ impl<'a> BalanceState<'a> {
         }
     }
 
-    /// Returns whether `vm` is movable, and host `to` accepts VMs and has enough free capacity.
-    /// Load is not considered.
+    /// Returns whether `vm` is movable, and host `to` accepts VMs and has enough unallocated
+    /// capacity. Actual CPU and memory usage is not considered.
     pub fn may_move(&self, vm: usize, to: usize) -> bool {
         let (row, from) = (&self.vms[vm], self.at[vm]);
         row.movable && from != to && self.hosts[to].may_receive && self.fits(vm, to)

@@ -25,7 +25,8 @@ fn vm(host: usize, cpu: u64, memory: u64) -> VmRow {
     VmRow { host, load, charge: load, memory: Bytes(memory), movable: true }
 }
 
-/// Settings under which any gain justifies a move, so that tests can use small numbers.
+/// Balancing settings under which any reduction of the imbalance justifies a move, so that tests
+/// can use small numbers.
 const EAGER: Settings = Settings {
     threshold: 0,
     target: 0,
@@ -224,7 +225,8 @@ proptest! {
         let settings = Settings {
             cost_per_move: per_move, target, threshold: target + 1_000, moves, ..EAGER
         };
-        // In addition to the fixed rules, every fifth container VM is in one anti-affinity group.
+        // Besides the fixed table `rules` of allowed hosts, no two VMs whose index is a multiple of
+        // 5 may share a host.
         let allowed = |vm: usize, host: usize, at: &[usize]| {
             let lone = |vm: usize| vm.is_multiple_of(5);
             let apart = |other: usize| lone(vm) && lone(other) && other != vm;

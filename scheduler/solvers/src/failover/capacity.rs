@@ -64,7 +64,8 @@ impl fmt::Display for CpuMemory {
     }
 }
 
-/// A segment tree that stores the largest free capacity of each subtree.
+/// A segment tree over the hosts. Each node stores the largest free CPU and the largest free memory
+/// of any host below it.
 #[derive(Clone, Debug)]
 pub(super) struct CapacityTree {
     /// Node 1 is the root, node `i` has the children `2i` and `2i + 1`, leaves start at `width`.
@@ -91,7 +92,7 @@ impl CapacityTree {
         }
     }
 
-    /// Returns the first leaf in `from..to` with enough capacity for `need`.
+    /// Returns the first host (leaf index) in `from..to` with enough free capacity for `need`.
     pub(super) fn first(&self, from: u32, to: u32, need: CpuMemory) -> Option<u32> {
         if from >= to {
             return None;
@@ -106,8 +107,8 @@ impl CapacityTree {
                 node *= 2;
                 continue;
             }
-            // No leaf in this subtree fits. Continue with the largest subtree that starts directly
-            // to its right.
+            // No host in this subtree has enough free capacity. Continue with the largest subtree
+            // that starts directly to its right.
             while node % 2 == 1 {
                 node /= 2;
             }

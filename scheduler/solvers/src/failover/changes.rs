@@ -14,7 +14,8 @@ use super::ring::{RingRanges, ranges_contain};
 use super::{Failover, NOWHERE, plan_cache};
 
 impl Cluster {
-    /// Returns the hosts, as ring positions, that `step` skipped before reaching its target host.
+    /// Returns the hosts, as ring positions, that the first-fit search for `step`'s VM passed over
+    /// before it found a target host.
     pub(super) fn skipped(&self, step: &RestartStep) -> RingRanges {
         self.ring.skipped(step.entry, step.target)
     }
@@ -35,8 +36,9 @@ impl Failover {
         }
     }
 
-    /// Marks every restart plan that includes the loss of host `home` as dirty. Used for changes
-    /// that two-host plans do not track.
+    /// Marks as dirty the restart plan for losing host `home`, and every plan for losing it
+    /// together with a second host. Used for changes whose effect on two-host plans is not tracked
+    /// precisely.
     pub(super) fn mark_with_pairs(&mut self, home: u32) {
         self.mark(home);
         let pairs: Vec<u32> = self.partners[home as usize].values().copied().collect();
@@ -45,7 +47,8 @@ impl Failover {
         }
     }
 
-    /// Returns whether the plan for `lost` may change when the dirty plans are recomputed.
+    /// Returns whether the restart plan for losing the hosts `lost` is dirty or depends on a dirty
+    /// single-host plan.
     pub(super) fn may_be_stale(&self, lost: &plan_cache::LostHosts) -> bool {
         let marked = |plan: &u32| self.plan_cache.plan(*plan).dirty;
         match lost.positions() {
@@ -79,7 +82,8 @@ impl Failover {
         }
     }
 
-    /// Marks the plans affected by adding a member of `group` on host `home`.
+    /// Marks as dirty the restart plans that would exceed the anti-affinity `group`'s limit after a
+    /// member was added on host `home`.
     pub(super) fn member_added(&mut self, group: u32, home: u32) {
         let Some(bucket) = self.cluster.bucket(group, home) else { return };
         let plans: Vec<u32> = self
@@ -93,7 +97,8 @@ impl Failover {
         }
     }
 
-    /// Marks the plans affected by removing a member of `group` from host `home`.
+    /// Marks as dirty the restart plans that may change because a member of the anti-affinity
+    /// `group` was removed from host `home`.
     pub(super) fn member_removed(&mut self, group: u32, home: u32) {
         let Some(bucket) = self.cluster.bucket(group, home) else { return };
         let mut plans = Vec::new();
@@ -115,7 +120,8 @@ impl Failover {
         }
     }
 
-    /// Returns a (plan, member) pair for each plan that restarts a member of `group`.
+    /// Returns a (restart plan, VM) pair for each cached plan that restarts a VM of the
+    /// anti-affinity `group`.
     fn plans_with_members(&self, group: u32) -> Vec<(u32, u32)> {
         let mut plans = Vec::new();
         for member in self.cluster.group(group).members() {
@@ -126,8 +132,8 @@ impl Failover {
         plans
     }
 
-    /// Returns whether an up-to-date restart plan would exceed the anti-affinity group's limit in
-    /// `bucket`.
+    /// Returns whether the cached restart `plan` would put more VMs of the anti-affinity `group`
+    /// into `bucket` (such as a host or rack) than the group allows. False for a dirty plan.
     fn overfills(&self, plan: u32, group: u32, bucket: u32) -> bool {
         let plan = self.plan_cache.plan(plan);
         let (mut added, mut lost) = (0, 0);
@@ -146,9 +152,10 @@ impl Failover {
         added > 0 && group.count(bucket) + added > group.limit + lost
     }
 
-    /// Returns whether the VM in a step of an up-to-date plan would fit on the skipped host at
-    /// `position`. Checks capacity and the VM's allowed hosts, but not anti-affinity groups. A
-    /// two-host plan records only part of its load on that host, so false positives are possible.
+    /// Returns whether the VM of a restart plan's step would fit on the host at `position`, which
+    /// the step passed over. False for a dirty plan. Checks capacity and the VM's allowed hosts,
+    /// but not anti-affinity groups. False positives are possible, because a plan for two lost
+    /// hosts records only part of its load on that host.
     fn could_move(&self, step_ref: &StepRef, position: u32) -> bool {
         let Some(step) = self.clean_step(step_ref) else { return false };
         let Some(free) = self.cluster.free(position) else { return false };

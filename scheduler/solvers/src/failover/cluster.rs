@@ -14,7 +14,7 @@ use super::group::{Allowed, AntiAffinityGroup, Scope};
 use super::ring::{Ring, RingEntry};
 use super::{Handle, Slot};
 
-/// The class of VMs that may use every host.
+/// Value of `Vm::class` for a VM that may restart on any host.
 pub const ANY_HOST: u32 = u32::MAX;
 
 /// The properties of a host that matter for restart planning.
@@ -26,7 +26,8 @@ pub struct Host {
     pub receives: bool,
     /// Whether the cluster must tolerate the failure of this host.
     pub counted: bool,
-    /// Whether restarts try this host before ordinary hosts. Fixed for the life of a [`Cluster`].
+    /// Whether the search for a restart host tries this host before ordinary hosts. Fixed for the
+    /// life of a [`Cluster`].
     pub standby: bool,
 }
 
@@ -36,8 +37,8 @@ pub struct Vm {
     pub demand: CpuMemory,
     /// VMs with a higher priority restart first.
     pub priority: i16,
-    /// Uniform 64-bit hash of the VM's id. It selects the ring position where the host search
-    /// starts.
+    /// Uniform 64-bit hash of the VM's id. It selects the position in the ring of hosts where the
+    /// search for a restart host starts.
     pub hash: u64,
     /// The set of hosts that the VM may use: a class from [`Cluster::set_class`], or [`ANY_HOST`].
     pub class: u32,
@@ -50,7 +51,7 @@ pub struct Vm {
 #[derive(Clone, Debug)]
 pub(super) struct PlacedVm {
     pub(super) vm: Vm,
-    /// Ring position of the VM's host.
+    /// Position of the VM's current host in the shuffled ring of hosts that restarts search.
     pub(super) home: u32,
     pub(super) entry: RingEntry,
     /// Serial number that distinguishes this VM from an identical earlier VM with the same handle.
@@ -80,9 +81,9 @@ pub struct Cluster {
     groups: Vec<Option<AntiAffinityGroup>>,
 }
 
-/// The restart order: the smallest rank restarts first. The field order is the policy: priority,
-/// then size (first fit wastes least when large VMs go first), then hash and handle to make the
-/// order total.
+/// Sort key for the order in which VMs restart, smallest first. The fields compare in sequence:
+/// priority, then size (first fit wastes least when large VMs go first), then hash and handle to
+/// break ties.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct RestartRank {
     priority: Reverse<i16>,
@@ -111,8 +112,8 @@ impl RestartRank {
 
 impl Cluster {
     /// Creates a cluster without VMs from `hosts`, indexed by slot. Adding or removing a host
-    /// requires a new cluster, because the start of each VM's search depends on the number of
-    /// hosts.
+    /// requires a new cluster, because the number of hosts determines where each VM's search for a
+    /// restart host starts.
     #[must_use]
     pub fn new(hosts: &[Host]) -> Self {
         let standby: Vec<bool> = hosts.iter().map(|host| host.standby).collect();
@@ -140,7 +141,8 @@ impl Cluster {
         cluster
     }
 
-    /// Defines which hosts the VMs of `class` may use. Class ids must be small integers.
+    /// Defines a set of allowed hosts, with the id `class`. VMs with that `Vm::class` may restart
+    /// only on these hosts. The ids must be small integers.
     pub fn set_class(&mut self, class: u32, allowed: impl Fn(Slot) -> bool) {
         let allowed = Allowed::new(self.ring.len(), |position| allowed(self.ring.slot(position)));
         put(&mut self.classes, class, allowed);

@@ -65,7 +65,8 @@ impl Dedicated {
         self.failover.set_host(slot, with_dedicated_flags(host, &self.reserved, slot));
     }
 
-    /// Returns the underlying planner, for recording VMs, classes and groups.
+    /// Returns the underlying restart planner, for recording VMs, their sets of allowed hosts and
+    /// their anti-affinity groups.
     pub fn failover(&mut self) -> &mut Failover {
         &mut self.failover
     }

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-/// The hosts that VMs of one class may use, by ring position.
+/// A set of hosts on which a VM may restart, identified by their positions in the ring of hosts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Allowed {
     words: Vec<u64>,
@@ -25,7 +25,8 @@ impl Allowed {
         self.words[position as usize / 64] >> (position % 64) & 1 == 1
     }
 
-    /// Returns the first allowed position at or after `from`, or `u32::MAX` if there is none.
+    /// Returns the ring position of the first allowed host at or after `from`, or `u32::MAX` if
+    /// there is none.
     pub(super) fn next(&self, from: u32) -> u32 {
         let mut word = from as usize / 64;
         let mut mask = u64::MAX << (from % 64);
@@ -44,8 +45,8 @@ impl Allowed {
 /// A partition of the hosts into buckets, such as single hosts, racks, clusters or datastores.
 #[derive(Clone, Debug)]
 pub(super) struct Scope {
-    /// Bucket of the host at each ring position. A host without a bucket accepts no member of a
-    /// group in this scope.
+    /// Bucket (for example the rack) of each host, indexed by the host's ring position. A host
+    /// without a bucket accepts no VM of an anti-affinity group that uses this scope.
     buckets: Vec<Option<u32>>,
     hosts: BTreeMap<u32, Vec<u32>>,
 }
@@ -77,7 +78,8 @@ pub(super) struct AntiAffinityGroup {
     pub(super) limit: u32,
     /// Handles of the member VMs, sorted in ascending order.
     members: Vec<u32>,
-    /// (bucket, member count) pairs, sorted by bucket. Empty buckets are omitted.
+    /// Number of the group's VMs in each bucket (such as a host or rack), as (bucket, count) pairs
+    /// sorted by bucket. Empty buckets are omitted.
     counts: Vec<(u32, u32)>,
 }
 

@@ -87,7 +87,8 @@ pub enum Tolerance {
     Two,
 }
 
-/// A trial placement that can be kept or undone.
+/// A VM placement that was applied tentatively to check the failover capacity. It is then kept or
+/// rolled back.
 #[derive(Clone, Debug)]
 struct TrialPlacement {
     handle: Handle,
@@ -108,15 +109,17 @@ pub struct Failover {
     cluster: Cluster,
     tolerance: Tolerance,
     plan_cache: PlanCache,
-    /// For each host, by ring position, the cached plans for losing it together with a second host,
-    /// keyed by the second host.
+    /// Cache indexes of the restart plans for losing two hosts. Indexed by one host's ring
+    /// position, and keyed by the other's.
     partners: Vec<BTreeMap<u32, u32>>,
     scratch: Scratch,
-    /// Reused output buffers for two-host plans: the steps of the last computed plan, and the hosts
-    /// that those steps were diverted from.
+    /// Reused output buffers for computing a restart plan for two lost hosts. `merged` holds the
+    /// plan's steps. `diverted` holds the hosts that VMs use in their single-host plan but not in
+    /// this plan.
     merged: Vec<RestartStep>,
     diverted: Vec<u32>,
-    /// Plans marked dirty since the last call of `replan_dirty`.
+    /// Indexes of the restart plans that were marked for recomputation since the last call of
+    /// `replan_dirty`.
     marked: Vec<u32>,
     /// Hosts, by ring position, whose free capacity has decreased since the last call of
     /// `replan_dirty`.
@@ -126,8 +129,9 @@ pub struct Failover {
 }
 
 impl Failover {
-    /// Creates a planner for `hosts`, indexed by slot. Add classes, scopes, groups and then VMs.
-    /// Plans are computed at the first query, so adding all VMs costs only one round of planning.
+    /// Creates a restart planner for `hosts`, indexed by slot. Next define the sets of allowed
+    /// hosts (classes), the anti-affinity scopes and groups, and then add the VMs. Plans are
+    /// computed at the first query, so adding all VMs costs only one round of planning.
     #[must_use]
     pub fn new(hosts: &[Host], tolerance: Tolerance) -> Self {
         Self::of(Cluster::new(hosts), tolerance)
@@ -156,7 +160,8 @@ impl Failover {
         failover
     }
 
-    /// Returns the cluster, after rolling back any trial placement.
+    /// Returns the hosts and VMs, after rolling back any VM that [`Failover::would_hold`] placed
+    /// tentatively.
     pub fn cluster(&mut self) -> &Cluster {
         self.roll_back_trial();
         &self.cluster
@@ -272,10 +277,11 @@ impl Failover {
         }
     }
 
-    /// Checks whether every tolerated host failure is currently covered.
+    /// Checks whether all affected VMs could currently be restarted after any tolerated host
+    /// failure.
     ///
     /// # Errors
-    /// Returns the first uncovered failure in ring order.
+    /// Returns the first host failure, in ring order, that would leave a VM without a host.
     pub fn holds(&mut self) -> Result<(), Shortfall> {
         self.roll_back_trial();
         self.replan_dirty(false);
@@ -285,13 +291,14 @@ impl Failover {
         }
     }
 
-    /// Calls [`Cluster::restart_plan`] after rolling back any trial placement.
+    /// Calls [`Cluster::restart_plan`] after rolling back any VM that [`Failover::would_hold`]
+    /// placed tentatively.
     pub fn restart_plan(&mut self, lost: &[Slot]) -> Vec<(Handle, Option<Slot>)> {
         self.cluster().restart_plan(lost)
     }
 
-    /// Returns the numbers of computed restart plans, cached two-host plans and reverse index
-    /// entries.
+    /// Returns work counters: restart plans computed, two-host plans cached, and entries in the
+    /// plan cache's reverse indexes.
     #[must_use]
     pub fn effort(&self) -> PlanningEffort {
         PlanningEffort {
@@ -312,14 +319,15 @@ impl Failover {
         }
     }
 
-    /// Recomputes the dirty plans. With `stop_early`, stops at the first plan that cannot place a
-    /// VM and returns its lost hosts. The remaining plans then stay dirty, and the caller must roll
-    /// back the trial placement.
+    /// Recomputes the restart plans that are marked dirty. With `stop_early`, stops at the first
+    /// plan that cannot place a VM, and returns the hosts whose loss that plan covers. The
+    /// remaining plans then stay dirty, and the caller must roll back the tentatively placed VM.
     fn replan_dirty(&mut self, stop_early: bool) -> Option<LostHosts> {
         let mut singles = std::mem::take(&mut self.marked);
         let hosts = self.cluster.hosts();
-        // These two-host plans were marked dirty directly. `find_pairs` adds the two-host plans
-        // affected by changed single-host plans.
+        // Split off the dirty restart plans for two lost hosts, whose indexes start at `hosts`.
+        // `find_pairs` later adds the two-host plans that are affected by changed single-host
+        // plans.
         let mut pairs: Vec<u32> = singles.extract_if(.., |plan| *plan >= hosts).collect();
         singles.sort_unstable();
         let mut found = None;
@@ -349,8 +357,8 @@ impl Failover {
         found
     }
 
-    /// Recomputes the plan for the loss of one host. Returns the changed steps if two-host plans
-    /// need them.
+    /// Recomputes the restart plan for the loss of one host. Returns the steps that changed if two
+    /// host failures are tolerated, so that the two-host plans can be updated.
     fn replan_single(&mut self, lost: LostHosts, position: u32) -> Vec<StepChange> {
         let steps = if self.cluster.counted(position) {
             self.plans_made += 1;
@@ -377,7 +385,7 @@ impl Failover {
         }
     }
 
-    /// Rolls back the trial placement, if there is one.
+    /// Removes the VM that [`Failover::would_hold`] placed tentatively, if there is one.
     fn roll_back_trial(&mut self) {
         let Some(trial) = self.trial.take() else { return };
         self.cluster.remove(trial.handle);
@@ -397,8 +405,8 @@ impl Failover {
         self.squeezed.clear();
     }
 
-    /// Reports the VMs that cannot be restarted after losing `lost`. Recomputes the plan, because
-    /// the cache stores only part of a two-host plan.
+    /// Reports the VMs that cannot be restarted after losing the hosts `lost`. Recomputes the
+    /// restart plan, because the cache stores only part of a plan for two lost hosts.
     fn shortfall(&mut self, lost: LostHosts) -> Shortfall {
         let steps = self.cluster.steps(lost.positions(), &mut self.scratch);
         let unplaced: Vec<Handle> =
@@ -416,7 +424,7 @@ impl Failover {
     }
 }
 
-/// The work spent on plans so far.
+/// Counters of the work and memory spent on restart plans so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PlanningEffort {
     /// Number of restart plans computed.

@@ -34,8 +34,8 @@ use super::{Failover, Undo};
 const CHANGES_MAX: usize = 8;
 
 impl Failover {
-    /// Appends to `pairs` the two-host plans that must be recomputed because of the `changed`
-    /// single-host plans.
+    /// Appends to `pairs` the restart plans for two lost hosts that must be recomputed because the
+    /// single-host plans in `changed` have changed.
     pub(super) fn find_pairs(&mut self, changed: &[(u32, Vec<StepChange>)], pairs: &mut Vec<u32>) {
         let mut conflicting: BTreeSet<LostHosts> = BTreeSet::new();
         let altered = |host: u32| {
@@ -114,17 +114,18 @@ impl Failover {
         }
     }
 
-    /// Computes the plan for losing both hosts, and stores the steps to cache in `merged`. Returns
-    /// false if the pair needs no plan.
+    /// Computes the restart plan for losing both hosts in `lost`, and stores the steps to cache in
+    /// `merged`. Returns false if the two single-host plans do not interfere, so that the pair
+    /// needs no plan of its own.
     ///
-    /// Each step is copied from its single-host plan where possible. The ring is searched only if
-    /// the step's target is lost or full, the VM is in a group, or the step skipped a host from
-    /// which an earlier step was diverted, since that host may have more capacity than in the
-    /// single-host plan.
+    /// Each step (one VM's restart) is copied from its single-host plan where possible. The ring of
+    /// hosts is searched only if the step's target host is lost or full, the VM is in an
+    /// anti-affinity group, or the step skipped a host from which an earlier VM was diverted, since
+    /// that host may have more free capacity than in the single-host plan.
     ///
-    /// Only the steps that differ, or could have differed, in target or target load are cached. Any
-    /// change that affects the other steps also changes the single-host plan, which triggers a
-    /// check of all its pairs.
+    /// Only the steps that differ, or could have differed, from the single-host plan in target host
+    /// or target load are cached. Any change that affects the other steps also changes the
+    /// single-host plan, which triggers a check of all host pairs that include its host.
     fn merge(&mut self, lost: LostHosts) -> bool {
         self.merged.clear();
         let [a, b] = *lost.positions() else { return false };
@@ -188,20 +189,21 @@ impl Failover {
         !same || grouped && self.any_group_conflicts(a, b)
     }
 
-    /// Returns whether the cached pair plan for `a` and `b` may be affected by `changes` to the
-    /// plan for `a`, given that the plan for `b` is unchanged.
+    /// Returns whether the cached restart plan for losing both hosts `a` and `b` (the pair plan)
+    /// may be affected by `changes` to the plan for losing only `a`, given that the plan for `b` is
+    /// unchanged.
     ///
     /// The pair plan is unaffected if all of these conditions hold. A *changed target* is the old
-    /// or new target of a changed VM.
+    /// or new target host of a VM in `changes`.
     ///
-    /// - No changed VM is in a group or has a step in the pair plan.
+    /// - No changed VM is in an anti-affinity group or has a step in the pair plan.
     /// - No changed target is `b`, or is used by the pair plan or the plan for `b`.
     /// - No step of the pair plan skipped a changed target, which may have gained capacity.
-    /// - No host from which the pair plan diverted a step is a changed target or was skipped by a
+    /// - No host from which the pair plan diverted a VM is a changed target or was skipped by a
     ///   changed VM. Such a host has more capacity in the pair plan than in the plan for `a`.
     ///
-    /// The pair's steps then see the same loads as before, and the steps of `a`, including the
-    /// changed steps, see the same loads as in their single-host plan.
+    /// The pair plan's steps then see the same host loads as before, and the steps for the VMs of
+    /// `a`, including the changed steps, see the same loads as in their single-host plan.
     fn affects_pair(&self, a: u32, changes: &[StepChange], b: u32, pair: u32) -> bool {
         let pair_steps = &self.plan_cache.plan(pair).steps;
         let at_b = &self.plan_cache.plan(b).steps;
@@ -237,7 +239,8 @@ impl Failover {
             })
     }
 
-    /// Returns the hosts whose plans may conflict with the changed plan for `a`.
+    /// Returns the hosts whose restart plans may interfere with the changed restart plan of host
+    /// `a`, if they fail together with `a`.
     fn conflicting_hosts(&self, a: u32, changes: &[StepChange]) -> BTreeSet<u32> {
         let mut conflicts = BTreeSet::new();
         if !self.cluster.counted(a) {
@@ -271,13 +274,14 @@ impl Failover {
         conflicts
     }
 
-    /// Adds to `conflicting` the pairs of plans whose combined load exceeds the free capacity at
-    /// `position`.
+    /// Adds to `conflicting` each pair of hosts whose restart plans together put more load on the
+    /// host at `position` than it has free.
     fn find_overcommitted_pairs(&self, position: u32, conflicting: &mut BTreeSet<LostHosts>) {
         let free = self.cluster.free(position).unwrap_or(CpuMemory::NONE);
         let mut loads: Vec<(u32, CpuMemory)> = self.single_users(position).collect();
         loads.sort_unstable();
-        // A plan's last entry after sorting is its total load on this host.
+        // The loads are cumulative, so keep only each restart plan's largest entry, which is its
+        // total load on this host.
         loads.reverse();
         loads.dedup_by_key(|(plan, _)| *plan);
         let largest = loads
@@ -291,8 +295,8 @@ impl Failover {
         }
     }
 
-    /// Iterates over the steps of single-host plans that target `position`, as (plan, cumulative
-    /// load). A plan's largest entry is its total load there.
+    /// Iterates over the restarts that single-host failure plans assign to the host at `position`,
+    /// as (plan, cumulative load on that host). A plan's largest entry is its total load there.
     fn single_users(&self, position: u32) -> impl Iterator<Item = (u32, CpuMemory)> {
         let hosts = self.cluster.hosts();
         let users =
@@ -323,8 +327,9 @@ impl Failover {
         if at_a.is_empty() || at_b.is_empty() {
             return false;
         }
-        // Losing a host lowers the number of anti-affinity group members in that host's bucket.
-        // Members from the other lost host may then fit on previously skipped hosts of that bucket.
+        // Losing a host lowers the number of the anti-affinity group's VMs in that host's bucket,
+        // such as its rack. The group's VMs from the other lost host may then fit on hosts of that
+        // bucket which their single-host plan skipped.
         let freed = |home: u32, steps: &[&RestartStep]| {
             let hosts = scope.bucket(home).map_or(&[][..], |bucket| scope.hosts(bucket));
             hosts.iter().filter(|host| **host != home).any(|host| {

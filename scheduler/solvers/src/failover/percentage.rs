@@ -45,10 +45,11 @@ impl Percentage {
         self.used = self.used.less(demand);
     }
 
-    /// Checks whether the reserved share would stay free after adding a VM with `demand`.
+    /// Checks whether the percentage reserved for failover would stay free after adding a VM with
+    /// `demand`.
     ///
     /// # Errors
-    /// Returns the dimension that is short. CPU is checked before memory.
+    /// Returns the resource that is insufficient. CPU is checked before memory.
     pub fn would_hold(&self, demand: CpuMemory) -> Result<(), Shortfall> {
         let (total, used) = (self.total, self.used);
         check_dimension(Dimension::Cpu, self.cpu_percent, total.cpu, used.cpu, demand.cpu)?;

@@ -18,28 +18,30 @@ use super::cluster::{Cluster, PlacedVm, RestartRank};
 use super::ring::{NOWHERE, RingEntry};
 use super::{Handle, Slot};
 
-/// The result for one VM in a restart plan.
+/// One step of a restart plan: a VM of a lost host, and the host on which it restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RestartStep {
     pub(super) vm: Handle,
-    /// Serial number of the VM, so that steps for different VMs with the same handle compare
-    /// unequal.
+    /// Serial number of the VM. Handles are reused, so this keeps the restart steps of two VMs with
+    /// the same handle from comparing equal.
     pub(super) serial: u32,
     /// Ring position of the target host, or [`NOWHERE`].
     pub(super) target: u32,
-    /// Ring positions at which the search for a target started.
+    /// Positions in the standby and the main ring of hosts at which the search for this VM's new
+    /// host started.
     pub(super) entry: RingEntry,
-    /// Cumulative load that the plan has placed on the target, including this VM.
+    /// Total demand that the restart plan has placed on the target host so far, including this VM.
     pub(super) after: CpuMemory,
 }
 
-/// Loads and group counts of the plan being computed. Reused between plans to avoid allocation.
+/// Host loads and anti-affinity group counts of the restart plan being computed. Reused between
+/// plans to avoid allocation.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Scratch {
     pub(super) load: Vec<CpuMemory>,
     touched: Vec<u32>,
-    /// Number of anti-affinity group members that the plan has placed, minus the members on lost
-    /// hosts, by (group, bucket).
+    /// Change in the number of an anti-affinity group's VMs in a bucket (such as a host or rack),
+    /// by (group, bucket): the VMs that the plan restarts there, minus those on lost hosts.
     counts: BTreeMap<(u32, u32), i64>,
 }
 
@@ -52,7 +54,8 @@ impl Scratch {
         self.counts.clear();
     }
 
-    /// Adds `demand` to the plan's load on `target`, and returns the new total.
+    /// Adds `demand` to the load that the restart plan puts on host `target`, and returns the new
+    /// total.
     pub(super) fn charge(&mut self, demand: CpuMemory, target: u32) -> CpuMemory {
         let load = &mut self.load[target as usize];
         *load = load.plus(demand);
@@ -60,8 +63,8 @@ impl Scratch {
         *load
     }
 
-    /// Adds `by` to the member count of each of the VM's groups, in the bucket of the host at
-    /// `position`.
+    /// Adds `by` to the VM count of each of the VM's anti-affinity groups, in the bucket (such as
+    /// the rack) that contains the host at `position`.
     pub(super) fn adjust_group_counts(
         &mut self,
         cluster: &Cluster,
@@ -91,8 +94,8 @@ impl Cluster {
         steps.iter().map(|step| (step.vm, slot(step))).collect()
     }
 
-    /// Computes the steps of the restart plan for the `lost` ring positions, which must be
-    /// distinct.
+    /// Computes the restart plan for losing the hosts at the ring positions `lost`, which must be
+    /// distinct. Returns one step per VM.
     pub(super) fn steps(&self, lost: &[u32], scratch: &mut Scratch) -> Vec<RestartStep> {
         scratch.clear(self.hosts());
         let order = self.restart_order(lost);
@@ -119,13 +122,15 @@ impl Cluster {
         steps
     }
 
-    /// Returns the first host that can take the VM in addition to the plan's earlier steps.
+    /// Returns the first host in the VM's search order that can take the VM in addition to the
+    /// restarts planned so far.
     pub(super) fn find(&self, placed: &PlacedVm, lost: &[u32], scratch: &Scratch) -> Option<u32> {
         let allowed = self.allowed(placed.vm.class);
         for (mut from, to) in self.ring.search_order(placed.entry) {
             while let Some(position) = self.capacity_tree.first(from, to, placed.vm.demand) {
-                // The capacity tree and the VM's set of allowed hosts each give their next
-                // acceptable host. Jump to the farther host until both agree.
+                // Find a host that both has free capacity and is allowed for the VM. If the next
+                // host with capacity is not allowed, resume the capacity search at the next allowed
+                // host.
                 let next = allowed.map_or(position, |allowed| allowed.next(position));
                 if next > position {
                     from = next;

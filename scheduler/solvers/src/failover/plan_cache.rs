@@ -16,7 +16,8 @@ use std::collections::BTreeSet;
 use super::plan::RestartStep;
 use super::ring::{NOWHERE, Ring};
 
-/// The hosts whose loss a plan covers: one ring position, or two in ascending order.
+/// The hosts whose loss a restart plan covers, as one position in the ring of hosts or two in
+/// ascending order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct LostHosts([u32; 2]);
 
@@ -34,17 +35,20 @@ impl LostHosts {
     }
 }
 
-/// A step of a cached plan.
+/// One VM's restart in a cached restart plan, with its bookkeeping for the cache's reverse indexes.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CachedStep {
     pub(super) step: RestartStep,
-    /// Index of this step in its target's `users` list, or [`NOWHERE`] if the step has no target.
+    /// Position of this step in `PlanCache::users`, the list of restart steps that use its target
+    /// host. [`NOWHERE`] if the VM got no host.
     user_index: u32,
-    /// Version of this step. An entry of `skips` is live only if it has the same stamp.
+    /// Version number of this restart step. An entry in the `skips` index that has another version
+    /// refers to a replaced step and is stale.
     stamp: u32,
 }
 
-/// The old and new step of one VM in a plan. A side is empty if the plan did not contain the VM.
+/// One VM's step in a restart plan before and after the plan was recomputed. A field is `None` if
+/// that version of the plan did not contain the VM.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StepChange {
     pub(super) before: Option<RestartStep>,
@@ -71,8 +75,8 @@ pub(super) fn changes(before: &[RestartStep], now: &[RestartStep]) -> Vec<StepCh
 #[derive(Clone, Debug)]
 pub(super) struct CachedPlan {
     pub(super) lost: LostHosts,
-    /// The plan's steps. A two-host plan stores only the steps that may differ from its two
-    /// single-host plans.
+    /// The restart plan's steps, one per VM. A plan for two lost hosts stores only the steps that
+    /// may differ from the plans for losing each host alone.
     pub(super) steps: Vec<CachedStep>,
     /// Whether an input of the plan may have changed since the plan was computed.
     pub(super) dirty: bool,
@@ -88,18 +92,18 @@ struct Skip {
 #[derive(Clone, Debug, Default)]
 struct SkipList {
     entries: Vec<Skip>,
-    /// Number of live entries after the last removal of stale entries.
+    /// Length of `entries` after stale entries were last removed from it.
     live_count: usize,
 }
 
-/// Identifies one step of one plan.
+/// Identifies one VM's step in a cached restart plan, by plan index and step index.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StepRef {
     pub(super) plan: u32,
     pub(super) step: u32,
 }
 
-/// All cached plans and their reverse indexes.
+/// All cached restart plans, and the indexes from each host to the plan steps that use or skip it.
 #[derive(Clone, Debug)]
 pub(super) struct PlanCache {
     /// If `p` is less than the number of hosts, plan `p` covers the loss of the host at ring
@@ -110,7 +114,7 @@ pub(super) struct PlanCache {
     skips: Vec<SkipList>,
     width: u32,
     stamp: u32,
-    /// The failures whose plans leave a VM unplaced.
+    /// The host failures whose restart plans leave a VM without a host.
     uncovered: BTreeSet<LostHosts>,
 }
 
@@ -141,7 +145,7 @@ impl PlanCache {
         &self.uncovered
     }
 
-    /// Marks a plan dirty. Returns true if it was clean before.
+    /// Marks a restart plan as needing recomputation. Returns true if it was not marked before.
     pub(super) fn mark(&mut self, plan: u32) -> bool {
         !std::mem::replace(&mut self.plans[plan as usize].dirty, true)
     }
@@ -162,7 +166,7 @@ impl PlanCache {
         self.plans.len() as u32 - 1
     }
 
-    /// Removes a two-host plan and frees its index.
+    /// Removes the restart plan for a pair of lost hosts, and frees its index for reuse.
     pub(super) fn discard(&mut self, plan: u32) {
         for step in 0..self.plans[plan as usize].steps.len() {
             self.unindex_step(plan, step);
@@ -204,13 +208,13 @@ impl PlanCache {
         Some(old)
     }
 
-    /// Returns the steps that place a VM on the host at `position`.
+    /// Returns the steps of all cached restart plans that place a VM on the host at `position`.
     pub(super) fn users(&self, position: u32) -> &[StepRef] {
         &self.users[position as usize]
     }
 
-    /// Iterates over the steps that skipped the host at `position`. May include stale steps of
-    /// recomputed plans.
+    /// Iterates over the restart steps whose search for a host passed over the host at `position`.
+    /// May include stale steps of plans that were since recomputed.
     pub(super) fn steps_skipping(&self, position: u32) -> impl Iterator<Item = StepRef> {
         let leaf = self.width + position;
         let path = (0..=self.width.ilog2()).map(move |level| leaf >> level);
@@ -243,8 +247,9 @@ impl PlanCache {
         }
     }
 
-    /// Stores `step` at position `nth` of the plan and adds it to the reverse indexes. The step
-    /// either replaces a step that was removed from the indexes or is appended.
+    /// Stores `step` at position `nth` of the restart plan, and adds it to the `users` and `skips`
+    /// indexes. If it overwrites an old step, the caller must have removed that step from the
+    /// indexes.
     fn index_step(&mut self, ring: &Ring, plan: u32, nth: usize, step: RestartStep) {
         self.stamp = self.stamp.wrapping_add(1);
         let (stamp, step_ref) = (self.stamp, StepRef { plan, step: nth as u32 });

@@ -13,18 +13,19 @@
 //! Source: the mixing function is the finalizer of SplitMix64 (Steele, Lea, Flood, "Fast splittable
 //! pseudorandom number generators", 2014).
 
-/// Sentinel ring position: the target of an unplaced VM, or the second host of a single-host
-/// failure.
+/// Ring position that stands for no host: the target of a VM that fits nowhere, or the second host
+/// of a single-host failure.
 pub(super) const NOWHERE: u32 = u32::MAX;
 
-/// The positions at which a VM enters the standby ring and the main ring.
+/// The positions at which the search for a VM's restart host starts, in the ring of standby hosts
+/// and in the main ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RingEntry {
     standby: u32,
     ordinary: u32,
 }
 
-/// Ranges `from..to` of ring positions, in the order in which they are tried.
+/// Ranges `from..to` of positions in the ring of hosts, in the order in which a restart tries them.
 pub(super) type RingRanges = [(u32, u32); 4];
 
 #[derive(Clone, Debug)]
@@ -71,8 +72,8 @@ impl Ring {
         }
     }
 
-    /// Returns all positions in search order: once around the standby ring, then once around the
-    /// main ring, each starting at `entry`.
+    /// Returns all host positions in the order in which a restart tries them: once around the ring
+    /// of standby hosts, then once around the main ring, each starting at `entry`.
     pub(super) fn search_order(&self, entry: RingEntry) -> RingRanges {
         let (standby, all) = (self.standby, self.len());
         [
@@ -83,8 +84,8 @@ impl Ring {
         ]
     }
 
-    /// Returns the positions skipped before reaching `target`, or all positions if `target` is
-    /// [`NOWHERE`].
+    /// Returns the host positions that a search starting at `entry` passes before it reaches
+    /// `target`, or all positions if `target` is [`NOWHERE`].
     pub(super) fn skipped(&self, entry: RingEntry, target: u32) -> RingRanges {
         let mut ranges = self.search_order(entry);
         let found = ranges.iter().position(|(from, to)| (*from..*to).contains(&target));

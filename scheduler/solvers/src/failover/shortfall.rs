@@ -14,21 +14,24 @@ pub enum Shortfall {
     Loss {
         /// The lost hosts: one, or two if two failures are tolerated.
         lost: Vec<Slot>,
-        /// Number of VMs that cannot be placed. `missing` is their total demand.
+        /// Number of VMs that could not be restarted after the host loss. `missing` is their total
+        /// demand.
         vms: u32,
         missing: CpuMemory,
-        /// The first unplaced VM in restart order. `needs` is its demand.
+        /// The first VM, in restart order, that would find no host. `needs` is its demand.
         vm: Handle,
         needs: CpuMemory,
     },
     /// The placement would use the percentage of the cluster that is reserved for failover.
     Percentage {
         dimension: Dimension,
-        /// Reserved percentage of `total`. The amounts are in mCPU or bytes.
+        /// Percentage of the cluster's capacity (`total`) that is reserved for failover. The other
+        /// fields are in mCPU or bytes.
         kept_percent: u8,
         total: u64,
         kept: u64,
-        /// Unreserved free capacity before the request.
+        /// Free capacity of the cluster outside the failover reserve, before the requested VM is
+        /// added.
         free: u64,
         wanted: u64,
     },
@@ -38,7 +41,8 @@ pub enum Shortfall {
         /// total number of slots on those hosts.
         hosts: u32,
         kept: u64,
-        /// Size of one slot, taking the requested VM into account.
+        /// CPU and memory of one slot, the unit in which the slot policy counts capacity. If the
+        /// size follows the largest VM, the requested VM counts too.
         size: CpuMemory,
         total: u64,
         /// Number of slots that would be in use, including the requested VM.

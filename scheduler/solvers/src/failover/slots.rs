@@ -27,23 +27,26 @@ pub enum SlotSize {
     LargestDemand,
 }
 
-/// Hosts and VMs of a cluster, counted in slots.
+/// Admission control that counts a cluster's capacity and VMs in slots of one size, and keeps
+/// enough slots free for host failures.
 #[derive(Clone, Debug)]
 pub struct SlotPolicy {
     size: SlotSize,
     /// Number of host failures to tolerate. The largest hosts are assumed to fail.
     tolerated: u32,
-    /// Capacity of each host that accepts restarts. `slot_counts` counts their slots.
+    /// CPU and memory capacity of each host that accepts restarted VMs, by host index.
+    /// `slot_counts` holds the same capacities counted in VM slots.
     hosts: BTreeMap<Slot, CpuMemory>,
     slot_counts: SlotCounts,
-    /// Number of VMs per CPU demand (and per memory demand, below), to track the largest demand.
+    /// Number of VMs for each CPU demand, used to find the largest demand when VMs come and go.
+    /// `memory` does the same for memory.
     cpu: BTreeMap<u64, u32>,
     memory: BTreeMap<u64, u32>,
     /// Number of slots in use.
     used: u64,
 }
 
-/// The hosts' slot counts for one slot size.
+/// The number of VM slots that each host offers, for one slot size.
 #[derive(Clone, Debug, Default)]
 struct SlotCounts {
     size: CpuMemory,
@@ -198,8 +201,8 @@ fn slots_for(demand: u64, size: u64) -> u64 {
     if size == 0 { 0 } else { demand.div_ceil(size) }
 }
 
-/// Returns the number of slots on a host. Returns 0 for a zero slot size, as in an empty cluster,
-/// which needs no slots.
+/// Returns how many slots of `size` fit into a host's `capacity`. Returns 0 if `size` is zero,
+/// which happens in a cluster without VMs, where no slots are needed.
 fn slots_of(capacity: CpuMemory, size: CpuMemory) -> u64 {
     let cpu = capacity.cpu.checked_div(size.cpu);
     let memory = capacity.memory.checked_div(size.memory);

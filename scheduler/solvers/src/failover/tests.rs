@@ -60,7 +60,7 @@ fn room_in_group(
     bucket.is_some() && run.count() + restarted.count() < cluster.group(group).limit as usize
 }
 
-/// Returns every combination of lost hosts that must be tolerated.
+/// Returns every combination of lost hosts that the cluster must tolerate under `tolerance`.
 fn losses(cluster: &Cluster, tolerance: Tolerance) -> Vec<Vec<Slot>> {
     let counted: Vec<Slot> =
         (0..cluster.hosts()).filter(|slot| cluster.host(*slot).counted).collect();
@@ -79,8 +79,9 @@ fn covered(cluster: &Cluster, tolerance: Tolerance) -> bool {
         .all(|lost| plain(cluster, lost).iter().all(|(_, target)| target.is_some()))
 }
 
-/// Asserts that every cached plan equals the reference plan. A pair without a cached plan must
-/// equal the union of its single-host plans.
+/// Asserts that every cached restart plan equals the plan from the reference implementation. For
+/// two lost hosts without a cached plan, the reference plan must equal the union of their
+/// single-host plans.
 fn check_plans(failover: &mut Failover) {
     let holds = failover.holds();
     let cluster = failover.cluster.clone();
@@ -125,7 +126,8 @@ enum Operation {
     Remove {
         nth: usize,
     },
-    /// Changes a VM's groups and class, keeping its handle, host and demand.
+    /// Changes a VM's anti-affinity groups and its set of allowed hosts, keeping its handle, host
+    /// and demand.
     Relabel {
         nth: usize,
         vm: Vm,
@@ -195,8 +197,8 @@ fn operation(hosts: u32) -> impl Strategy<Value = Operation> {
     ]
 }
 
-/// Builds a test cluster with two scopes: single hosts, and racks of three hosts. Leftover hosts
-/// belong to no rack.
+/// Builds a test cluster in which anti-affinity can apply per host or per rack of three hosts.
+/// Leftover hosts belong to no rack.
 fn test_cluster(hosts: u32, standby: u32, tolerance: Tolerance) -> Failover {
     let hosts: Vec<Host> = (0..hosts)
         .map(|slot| Host {

@@ -15,7 +15,8 @@ use super::prices::{PricingEffort, fits, price};
 use super::shapes::count_shapes;
 use berth_model::Resources;
 
-/// Search limits for benchmark use: thorough, but a few seconds at most.
+/// Limits on the search for the lower bound on hosts. Only benchmarks use the bound, so the search
+/// is thorough, but takes a few seconds at most.
 const EFFORT: PricingEffort = PricingEffort {
     patterns: 3_000,
     search: SearchLimits { nodes: 2_000_000, slack_millionths: 0 },
@@ -23,7 +24,7 @@ const EFFORT: PricingEffort = PricingEffort {
     only_present: true,
 };
 
-/// Fixed-point scale of the integer prices.
+/// Fixed-point scale of the prices that the linear programme assigns to VM sizes.
 const ONE: u64 = 1 << 44;
 
 /// Returns a lower bound on the hosts of `size` needed for `charges`. A VM that fits no host counts
@@ -61,8 +62,9 @@ fn by_prices(size: Resources, shapes: &[(Resources, u64)]) -> u64 {
     let ceiling = fill(size.cpu.0, size.memory.0, &items, EFFORT.search).ceiling;
     let total_value: u128 =
         priced.iter().map(|row| u128::from(row.price) * u128::from(row.count)).sum();
-    // No host's contents are worth more than `ceiling`. Rounding the prices down keeps the bound
-    // valid, because `ceiling` is computed from the same rounded prices.
+    // Each VM size has a price, and the VMs on one host are worth at most `ceiling`, so at least
+    // `total_value / ceiling` hosts are needed. Rounding the prices down keeps this valid, because
+    // `ceiling` uses the same rounded prices.
     u64::try_from(total_value.div_ceil(u128::from(ceiling.max(1)))).unwrap_or(u64::MAX)
 }
 
@@ -84,7 +86,7 @@ mod tests {
 
     #[test]
     fn vms_larger_than_half_a_host_need_one_host_each() {
-        // A bound from total CPU alone would be two hosts.
+        // The three VMs need 18 CPUs in total, so a bound from total CPU alone would be two hosts.
         assert_eq!(lower_bound(shape(10, 10), &[shape(6, 1), shape(6, 1), shape(6, 1)]), 3);
     }
 

@@ -11,8 +11,8 @@ use super::guide::Guide;
 use berth_model::{Bytes, MilliCpus, Resources};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The free capacity of all hosts. Open hosts, which may receive VMs, are also indexed by free
-/// capacity.
+/// The free capacity of all hosts. The hosts that may receive VMs ("open" hosts) are also indexed
+/// by their free capacity.
 #[derive(Clone, Debug)]
 pub struct FreeCapacityIndex {
     free: Vec<Resources>,
@@ -65,8 +65,9 @@ impl FreeCapacityIndex {
         self.set(host, self.free[host] + charge);
     }
 
-    /// Returns the allowed open host on which placing `charge` is cheapest according to the cost
-    /// model `guide`. Ties are broken by least free capacity, then lowest host index.
+    /// Returns the host on which placing `charge` is cheapest according to the cost model `guide`,
+    /// among the allowed hosts that may receive VMs. Ties are broken by least free capacity, then
+    /// lowest host index.
     pub fn best(
         &self,
         guide: &Guide,

@@ -6,7 +6,7 @@
 //!
 //! Does not: decide whether a VM fits. The grid only indexes a table of values.
 
-/// The grid step of one dimension.
+/// The unit to which amounts of one resource, CPU or memory, are rounded to index a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GridStep {
     pub size: u64,
@@ -15,8 +15,9 @@ pub struct GridStep {
 }
 
 impl GridStep {
-    /// Chooses a step that divides the `largest` host into at most `max_steps` steps and loses the
-    /// least when rounding `amounts`, given as (size, count).
+    /// Chooses the rounding unit for one resource. It divides the `largest` host into at most
+    /// `max_steps` units, and minimises the error from rounding up the VM sizes in `amounts`, given
+    /// as (size, count).
     pub fn choose(largest: u64, max_steps: u64, amounts: &[(u64, u64)]) -> GridStep {
         let max_steps = max_steps.max(1);
         let finest = largest.div_ceil(max_steps).max(1);
@@ -26,7 +27,9 @@ impl GridStep {
         }
         let mut best = (loss(finest, amounts), finest);
         for &(amount, _) in amounts {
-            // A grid step that divides the smallest VM sizes well tends to suit their multiples.
+            // Try whole fractions of this VM size as the rounding unit. A unit that divides the
+            // smallest VM sizes well tends to suit the larger sizes, which are often their
+            // multiples.
             for parts in 1..=MAX_PARTS {
                 let step = amount.div_ceil(parts);
                 if step < finest {

@@ -38,10 +38,11 @@ use super::shapes::{count_shapes, dominant_shapes};
 use berth_model::Resources;
 use std::sync::Arc;
 
-/// Value of the most valuable empty host, in the unweighted units of [`Guide::cost`].
+/// Fixed-point value that the packing cost model assigns to its most valuable empty host.
+/// [`Guide::cost`] uses this unit before it applies weights.
 const ONE: u64 = 1 << 20;
 
-/// Cost of a shape that does not fit. Every feasible placement costs less.
+/// Placement cost of a VM that does not fit on the host. Every feasible placement costs less.
 const DOES_NOT_FIT: u32 = u32::MAX;
 
 /// A placement cost model learned from a mix of VM shapes and host sizes. Clones share the learned
@@ -52,12 +53,14 @@ pub struct Guide {
     weights: GuideWeights,
 }
 
-/// The weights of the cost terms other than waste, in 256ths.
+/// Weights, in 256ths, of the terms that the placement cost adds to the cost of wasted capacity.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct GuideWeights {
-    /// Weight of the capacity that remains free after the placement.
+    /// Weight in the placement cost of the capacity that remains free on the host. A higher weight
+    /// favours fuller hosts.
     remaining: u32,
-    /// Cost of placing the first VM on an empty host, as a fraction of the host's value.
+    /// Extra cost of placing the first VM on an empty host, in 256ths of the value of the host's
+    /// capacity.
     opening: u32,
 }
 
@@ -79,8 +82,8 @@ impl Guide {
         Guide { learned: None, weights: GuideWeights::default() }
     }
 
-    /// Learns from the hosts (size, count) and the current VM shapes (charge, count), with the
-    /// default settings.
+    /// Builds the packing cost model from the host sizes and the current VM sizes, both given as
+    /// (size, count), with the default settings.
     pub fn learn(hosts: &[(Resources, u32)], mix: &[(Resources, u64)]) -> Guide {
         Guide::learn_with(hosts, mix, &Settings::default())
     }
@@ -138,8 +141,9 @@ impl Guide {
         }
     }
 
-    /// Returns a copy whose weights reflect the idle capacity on the hosts in use. `in_use` yields
-    /// (size, free) for each non-empty host. Takes linear time and shares the learned tables.
+    /// Returns a copy of the cost model that favours full hosts more strongly, the more capacity is
+    /// idle on the hosts in use. `in_use` yields (size, free) for each non-empty host. Takes linear
+    /// time and shares the learned tables.
     pub fn adapt(
         &self,
         in_use: impl IntoIterator<Item = (Resources, Resources)>,
@@ -152,8 +156,8 @@ impl Guide {
             idle += u64::from(learned.worth(free));
             hosts += 1;
         }
-        // A few hosts are always partly filled, whatever the fleet's size, so they do not count as
-        // idle.
+        // A few hosts are always still being filled, whatever the fleet's size. Do not count their
+        // free capacity as idle.
         let exempt = total_worth * u64::from(settings.open_hosts) / hosts.max(1);
         let idle = idle.saturating_sub(exempt);
         let raise = |weight: u32, slope: u32, max: u32| {
@@ -179,8 +183,9 @@ impl Guide {
         }
     }
 
-    /// Returns the price of one VM of `shape`, on a scale where the most valuable host is worth
-    /// 2^20. Returns `None` for a shape that was not learned.
+    /// Returns the value that the cost model assigns to one VM of size `shape`, on a scale where
+    /// the most valuable host is worth 2^20. Returns `None` for a size that is not in the learned
+    /// workload mix.
     pub fn price(&self, shape: Resources) -> Option<u32> {
         self.learned.as_ref()?.price(shape)
     }
@@ -229,8 +234,8 @@ impl Learned {
         let waste =
             worth_before.saturating_sub(worth_after).saturating_sub(self.price(shape).unwrap_or(0));
         let opening_weight = if self.sizes.contains(&before) { weights.opening } else { 0 };
-        // Capacity values are at most about 2^20 and weights are below 2^10, so nothing saturates
-        // in practice.
+        // The values of free capacity are at most about 2^20 and the weights are below 2^10, so the
+        // saturating arithmetic below does not saturate in practice.
         waste
             .saturating_mul(WEIGHT_ONE)
             .saturating_add(self.free_share(after).saturating_mul(weights.remaining))
@@ -266,14 +271,15 @@ fn forecasts(mix: &[(Resources, u64)]) -> [Vec<(Resources, u64)>; 2] {
     })
 }
 
-/// Builds the table of free capacity values without the rare VM shapes. The table assumes unlimited
-/// copies of each shape, so free capacity that fits only rare shapes would otherwise be overvalued.
+/// Builds the table that gives, for each amount of free capacity, the total price of the best set
+/// of VMs that fits. Rare VM sizes are left out: the table assumes unlimited VMs of each size, so
+/// it would overvalue capacity that only rare sizes can use.
 fn fill_table(cpu: GridStep, memory: GridStep, prices: &[Priced]) -> FillTable {
     /// A VM shape is rare if it makes up less than `1 / RARE` of the workload mix's total value.
     const RARE: u128 = 40;
     let worth = |row: &Priced| u128::from(row.count) * u128::from(row.price);
-    // If there are more than `RARE` shapes, lower the threshold so that shapes of average value are
-    // included.
+    // VM sizes with less than `least` of the workload's total value are left out as rare. With more
+    // than `RARE` sizes, lower that threshold so that a size of average value is kept.
     let least = prices.iter().map(worth).sum::<u128>() / RARE.max(prices.len() as u128);
     let items = prices.iter().filter(|row| worth(row) >= least).map(|row| {
         let price = u32::try_from(row.price).unwrap_or(u32::MAX);

@@ -35,8 +35,10 @@ pub struct KnapsackFill {
     pub ceiling: u64,
 }
 
-/// (CPU, memory) weights for the surrogate bounds. Each dimension is normalised so that the whole
-/// free vector is 1. Several bounds are cheap to compute, and the tightest prunes most of the tree.
+/// (CPU, memory) weights that combine both resources into one knapsack constraint, which gives an
+/// upper bound on a branch's value (a surrogate bound). Each resource is normalised so that the
+/// free capacity is 1. Several such bounds are cheap to compute, and the tightest prunes most of
+/// the search tree.
 const WEIGHTINGS: [(u64, u64); 5] = [(1, 0), (0, 1), (1, 1), (1, 3), (3, 1)];
 
 /// Number of fractional bits in a fixed-point share of the free capacity.
@@ -45,7 +47,8 @@ const SHARE_BITS: u32 = 32;
 /// Number of fractional bits in a fixed-point density (value per weight).
 const DENSITY_BITS: u32 = 24;
 
-/// Density of an item with zero weight, for which the weighting gives no bound.
+/// Value per weight of a knapsack item whose combined CPU and memory weight is zero. No upper bound
+/// can be derived from it.
 const NO_BOUND: u128 = u128::MAX;
 
 /// Limits on the branch-and-bound search.
@@ -53,9 +56,9 @@ const NO_BOUND: u128 = u128::MAX;
 pub struct SearchLimits {
     /// Maximum number of search tree nodes to visit.
     pub nodes: u64,
-    /// Prune branches that could improve the best value by less than this fraction, in millionths.
-    /// Shapes that are multiples of each other produce thousands of near-ties that differ only by
-    /// rounding.
+    /// Prune branches that could improve the best knapsack value by less than this fraction, in
+    /// millionths. VM sizes that are multiples of each other produce thousands of nearly equal
+    /// solutions that differ only by rounding.
     pub slack_millionths: u64,
 }
 
@@ -107,19 +110,22 @@ fn shares(item: &KnapsackItem, capacity: (u64, u64)) -> (u64, u64) {
     (share(item.cpu, capacity.0), share(item.memory, capacity.1))
 }
 
-/// Returns the item's value per weight, rounded up so that bounds derived from it remain valid.
+/// Returns the knapsack item's value per unit of weight, where `weighting` combines its CPU and
+/// memory into one weight. Rounded up, so that upper bounds derived from it remain valid.
 fn density(item: &KnapsackItem, capacity: (u64, u64), weighting: (u64, u64)) -> u128 {
     let (cpu, memory) = shares(item, capacity);
     let weight =
         u128::from(cpu) * u128::from(weighting.0) + u128::from(memory) * u128::from(weighting.1);
     if weight == 0 {
-        // This weighting cannot bound an item whose weight is zero.
+        // An item with zero weight has an unlimited value per weight, so this CPU and memory
+        // weighting gives no upper bound.
         return NO_BOUND;
     }
     (u128::from(item.value) << DENSITY_BITS).div_ceil(weight)
 }
 
-/// Returns, for each depth and weighting, the highest density among the items from that depth on.
+/// For each item index and each entry of `WEIGHTINGS`, returns the highest value per weight among
+/// the items from that index on.
 fn suffix_densities(items: &[KnapsackItem], capacity: (u64, u64)) -> Vec<[u128; WEIGHTINGS.len()]> {
     let mut densities = vec![[0; WEIGHTINGS.len()]; items.len() + 1];
     for (depth, item) in items.iter().enumerate().rev() {
@@ -132,8 +138,9 @@ fn suffix_densities(items: &[KnapsackItem], capacity: (u64, u64)) -> Vec<[u128; 
     densities
 }
 
-/// A node of the search tree: the remaining free capacity and the value so far. The remaining
-/// shares are never underestimated, because the shares of items are rounded down.
+/// A node of the knapsack search tree: the remaining free capacity and the value packed so far.
+/// `shares` is the remaining capacity as fractions of the total. It is never too low, because each
+/// item's fractions are rounded down.
 #[derive(Clone, Copy)]
 struct SearchNode {
     cpu: u64,
@@ -150,8 +157,8 @@ struct KnapsackSearch {
     counts: Vec<u64>,
     best_counts: Vec<u64>,
     best: u64,
-    /// The best value so far plus the slack. Branches whose bound does not exceed this value are
-    /// pruned.
+    /// The best knapsack value so far, increased by `slack_millionths`. Branches whose upper bound
+    /// does not exceed it are pruned.
     prune_threshold: u64,
     slack_millionths: u64,
     nodes_left: u64,
@@ -198,8 +205,9 @@ impl KnapsackSearch {
                 shares: (node.shares.0 - count * shares.0, node.shares.1 - count * shares.1),
                 value: node.value.saturating_add(count.saturating_mul(item.value)),
             };
-            // Continue rather than break: with fewer copies of this item, the bound may rise again
-            // if another item uses the other dimension better.
+            // Prune only this count of the item, and still try the smaller counts. With fewer
+            // copies, the upper bound may rise again if another item makes better use of the CPU or
+            // memory left over.
             if self.bound(depth + 1, next) <= self.prune_threshold && next.value <= self.best {
                 continue;
             }

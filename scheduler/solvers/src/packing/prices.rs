@@ -20,7 +20,8 @@ use super::knapsack::{KnapsackFill, KnapsackItem, SearchLimits, fill};
 use super::simplex::Simplex;
 use berth_model::Resources;
 
-/// A VM shape with its count and, once solved, its price per VM.
+/// A VM size, its number of VMs in the workload mix, and the value per VM (its price) that the
+/// linear programme assigns to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Priced {
     pub charge: Resources,
@@ -28,18 +29,19 @@ pub struct Priced {
     pub price: u64,
 }
 
-/// Bounds the work of the pricing search.
+/// Limits on the work of the column generation that computes the prices of VM sizes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PricingEffort {
-    /// Maximum number of packing patterns to generate.
+    /// Maximum number of packing patterns (ways to fill one host) to generate.
     pub patterns: u32,
     /// Limits on the knapsack search for each pattern.
     pub search: SearchLimits,
-    /// Pricing stops when the bound is within this fraction of the objective value, in millionths.
+    /// Column generation stops when its upper bound exceeds the linear programme's current
+    /// objective by at most this fraction, in millionths.
     pub gap_millionths: u32,
-    /// Whether a pattern may contain only as many VMs of a shape as the workload mix has. This is
-    /// right for a lower bound. The placement cost model predicts future arrivals, so there the
-    /// limit would overprice rare shapes.
+    /// Whether a packing pattern (the VMs on one host) may contain only as many VMs of a size as
+    /// the workload mix has. Set for the lower bound on hosts. Unset for the placement cost model,
+    /// which predicts future arrivals, so that the limit would overprice rare sizes.
     pub only_present: bool,
 }
 
@@ -86,19 +88,22 @@ fn items_of(shapes: &[(Resources, u64)], values: &[f64], only_present: bool) -> 
         .collect()
 }
 
-/// Node limit of the first knapsack searches. While the prices are far from optimal, any improving
-/// pattern is good enough.
+/// Search tree node limit of the first knapsack searches in column generation. While the VM prices
+/// are far from optimal, any way to fill a host that improves the objective is good enough.
 const INITIAL_NODES: u64 = 250;
 
-/// Factor by which the node limit grows when a search finds no improving pattern.
+/// Factor by which the knapsack search's node limit grows when it finds no packing pattern that
+/// improves the linear programme.
 const NODE_GROWTH_FACTOR: u64 = 9;
 
-/// The restricted master problem, with one row per shape followed by one row per host size.
+/// The restricted master problem of column generation: a linear programme with one row per VM size,
+/// followed by one row per host size.
 struct Master {
     simplex: Simplex,
     kinds: Vec<(Resources, f64)>,
     shapes: Vec<(Resources, u64)>,
-    /// Each shape's share of the mix, scaled so that the prices are close to 1.
+    /// Each VM size's fraction of the workload mix, scaled so that the linear programme's dual
+    /// prices are close to 1.
     shares: Vec<f64>,
 }
 
@@ -142,7 +147,8 @@ impl Master {
         Some(Master { simplex, kinds, shapes: shapes.to_vec(), shares })
     }
 
-    /// Runs column generation, and returns the shape values that gave the best bound.
+    /// Runs column generation. Returns the price of each VM size, from the iteration with the
+    /// tightest upper bound on the objective.
     fn solve(mut self, effort: PricingEffort) -> Vec<f64> {
         let (width, rows) = (self.shapes.len(), self.shapes.len() + self.kinds.len());
         let mut column = vec![0.0; rows];
@@ -156,8 +162,8 @@ impl Master {
         for _ in 0..effort.patterns {
             let duals = self.simplex.duals();
             if let Some(row) = most_negative(&duals, width) {
-                // A negative price means that the patterns have a surplus of this shape. Bring in
-                // the row's slack variable.
+                // A VM size gets a negative price when the chosen packing patterns hold more VMs of
+                // that size than needed. Pivot the row's slack variable into the basis.
                 column.fill(0.0);
                 column[row] = if row < width { -1.0 } else { 1.0 };
                 if !self.simplex.enter(&column, 0.0) {
@@ -189,8 +195,9 @@ impl Master {
                 continue;
             }
             if search.nodes >= effort.search.nodes {
-                // The full search found no improving pattern, so prefer these prices to the prices
-                // that gave any earlier bound.
+                // Even at the full node limit, the knapsack search found no packing pattern that
+                // improves the objective. So return the current VM prices, even if an earlier
+                // iteration had a tighter bound.
                 best.1 = values;
                 break;
             }

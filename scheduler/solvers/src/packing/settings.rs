@@ -14,16 +14,19 @@ pub struct Settings {
     pub shapes: u32,
     /// Maximum number of distinct host sizes, 1 to 16.
     pub host_kinds: u32,
-    /// Maximum number of packing patterns generated during pricing, 1 to 10,000.
+    /// Maximum number of packing patterns (ways to fill one host) generated while computing the
+    /// prices of VM sizes, 1 to 10,000.
     pub patterns: u32,
     /// Node limit of one knapsack search, 100 to 10,000,000.
     pub nodes: u32,
-    /// Relative optimality gap at which pricing stops, in millionths, 0 to 100,000.
+    /// Relative optimality gap at which the computation of VM prices stops, in millionths, 0 to
+    /// 100,000.
     pub gap_millionths: u32,
-    /// Number of cells in the table of free capacity values, at four bytes each, 1,024 to
-    /// 4,194,304.
+    /// Number of entries in the lookup table that gives the value of each amount of free CPU and
+    /// memory, at four bytes each, 1,024 to 4,194,304.
     pub cells: u32,
-    /// Weight of a host's remaining free capacity relative to waste, in 256ths, 0 to 1,000.
+    /// Weight in the placement cost of the capacity that stays free on the host, relative to the
+    /// capacity that the placement makes unusable. In 256ths, 0 to 1,000.
     pub stay_weight: u32,
     /// Factor by which the idle fraction of the hosts in use raises `stay_weight`, in 256ths, 0 to
     /// 1,000,000.

@@ -18,8 +18,9 @@ pub fn count_shapes(charges: impl IntoIterator<Item = (Resources, u64)>) -> Vec<
     counts.into_values().filter(|(_, count)| *count > 0).collect()
 }
 
-/// Reduces `shapes` to the `max_shapes` shapes with the largest total footprint, measured relative
-/// to `largest`.
+/// Reduces `shapes` to the `max_shapes` VM sizes whose VMs use the most CPU and memory in total,
+/// measured as fractions of the host size `largest`. Each other size is merged into the most
+/// similar remaining size.
 pub fn dominant_shapes(
     mut shapes: Vec<(Resources, u64)>,
     largest: Resources,
@@ -35,8 +36,8 @@ pub fn dominant_shapes(
     for (charge, count) in rare {
         let nearest = shapes.iter_mut().min_by_key(|(kept, _)| distance(*kept, charge, largest));
         if let Some((kept, total)) = nearest {
-            // Scale the rare shape's count so that merging preserves its total CPU and memory
-            // footprint, rather than its number of VMs.
+            // Convert the rare VM size's count into the number of VMs of the kept size that use the
+            // same total CPU and memory.
             let equivalent_count =
                 footprint(charge, largest) * u128::from(count) / footprint(*kept, largest).max(1);
             *total = total.saturating_add(u64::try_from(equivalent_count).unwrap_or(u64::MAX));
@@ -46,7 +47,8 @@ pub fn dominant_shapes(
     shapes
 }
 
-/// Returns the sum of the CPU share and the memory share of `largest`, in millionths.
+/// Returns the CPU fraction plus the memory fraction of `largest` that `charge` uses, in
+/// millionths.
 fn footprint(charge: Resources, largest: Resources) -> u128 {
     share(charge.cpu.0, largest.cpu.0) + share(charge.memory.0, largest.memory.0)
 }

@@ -28,12 +28,13 @@ pub struct MinTree {
     keys: Vec<u64>,
     blocks: Vec<u64>,
     supers: Vec<u64>,
-    /// Super blocks whose minimum must be recomputed. `is_dirty` holds the same set as flags.
+    /// Indexes of the super blocks (groups of 256 leaves) whose minimum key must be recomputed.
+    /// `is_dirty` holds the same set as flags.
     dirty: Vec<u32>,
     is_dirty: Vec<bool>,
 }
 
-/// An additional check that a search applies to blocks and leaves.
+/// A filter that can refuse or penalize blocks and leaves during [`MinTree::search`].
 pub trait SearchFilter {
     /// Returns a lower bound on the penalty of the block's leaves, or `None` if all are refused.
     fn block(&mut self, block: usize) -> Option<u32>;
@@ -79,7 +80,8 @@ impl MinTree {
         }
     }
 
-    /// Recomputes the minimum of each dirty super block.
+    /// Recomputes the minimum key of each super block (group of 256 leaves) that [`MinTree::set`]
+    /// marked dirty.
     pub fn close(&mut self) {
         while let Some(super_block) = self.dirty.pop() {
             let super_block = super_block as usize;
@@ -107,8 +109,8 @@ impl MinTree {
         filter: &mut impl SearchFilter,
     ) -> Option<(u64, usize)> {
         let mut best = (REFUSED, usize::MAX);
-        // Start at the global minimum. That leaf or a neighbour is usually admitted, which gives a
-        // good bound early.
+        // Search the super block that holds the tree's smallest key first. The filter usually
+        // admits that leaf or a neighbour, and the result lets the search skip most other blocks.
         if let Some((_, leaf)) = self.least()
             && range.contains(&leaf)
         {
@@ -133,7 +135,8 @@ impl MinTree {
         for block in first..first + BLOCK {
             let least = self.blocks[block];
             let leaf = block * BLOCK;
-            // An equal key wins only if its leaf is further left.
+            // A block whose smallest key equals the best key so far is searched only if the block
+            // starts left of the best leaf.
             if least == REFUSED
                 || (least, leaf) >= *best
                 || leaf + BLOCK <= range.start
@@ -174,7 +177,8 @@ fn row(keys: &[u64], parent: usize) -> &[u64] {
     &keys[parent * BLOCK..(parent + 1) * BLOCK]
 }
 
-/// Computes the minimum in four independent lanes, so that the comparisons can run in parallel.
+/// Returns the smallest of `keys`. Keeps four independent running minimums, so that the CPU can do
+/// the comparisons in parallel.
 fn least_of(keys: &[u64]) -> u64 {
     let mut lanes = [REFUSED; 4];
     let mut fours = keys.chunks_exact(4);

@@ -17,18 +17,19 @@ use std::collections::BTreeMap;
 /// Maximum number of rule groups whose counts are cached.
 const VIEWS_MAX: usize = 4096;
 
-/// The counts of one rule group, including pending decisions.
+/// Number of VMs that one placement rule group has in each bucket (such as a host or fault domain),
+/// including placements that are proposed but not committed.
 #[derive(Clone, Debug)]
 pub struct CountsView {
     pub group: GroupCounts,
     scope: Scope,
-    /// Number of selected placements, by bucket number. Filled only for fault domain and cluster
-    /// scopes.
+    /// Number of placements that the rule selects in each fault domain or cluster, indexed by
+    /// bucket number. Not filled for rules with other scopes.
     pub subjects: Vec<u32>,
     pub peers: Vec<u32>,
 }
 
-/// The cached counts of rule groups.
+/// Cache of each placement rule group's VM counts, including uncommitted placements.
 #[derive(Clone, Debug, Default)]
 pub struct CountsViews {
     by_key: BTreeMap<GroupKey, CountsView>,
@@ -43,7 +44,8 @@ impl CountsViews {
         self.by_key.clear();
     }
 
-    /// Computes and caches the counts of a rule's group, unless they are already cached.
+    /// Computes and caches the per-bucket VM counts of a placement rule's group, unless they are
+    /// already cached.
     pub fn ensure(
         &mut self,
         rule_match: &RuleMatch,
@@ -63,7 +65,8 @@ impl CountsViews {
         self.by_key.insert(key, view);
     }
 
-    /// Adds a new pending decision to the cached counts of its rule groups.
+    /// Adds a proposed, uncommitted placement to the cached VM counts of the rule groups that it
+    /// belongs to.
     pub fn add(&mut self, allocation: &TicketAllocation, layout: &LeafLayout) {
         for (key, rule_match, buckets) in &allocation.groups {
             if let Some(view) = self.by_key.get_mut(key) {
@@ -75,8 +78,8 @@ impl CountsViews {
         }
     }
 
-    /// Invalidates a rule group's cached counts, after the fleet's counts changed or a pending
-    /// decision was released.
+    /// Drops a rule group's cached VM counts. Called when the group's counts change in the fleet,
+    /// or when an uncommitted placement is released.
     pub fn forget(&mut self, key: &GroupKey) {
         self.by_key.remove(key);
     }
@@ -113,7 +116,8 @@ impl CountsView {
     }
 }
 
-/// Returns the fleet's counts for a rule group, with all pending decisions added.
+/// Returns a rule group's VM counts: the placements committed to the fleet plus the uncommitted
+/// placements in `tickets`.
 pub fn group_of(key: &GroupKey, fleet: &Fleet, tickets: &Tickets) -> GroupCounts {
     let mut group = fleet.group(key).map_or_else(GroupCounts::default, |group| (**group).clone());
     for number in tickets.by_group.get(key).into_iter().flatten() {

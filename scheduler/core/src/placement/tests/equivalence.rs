@@ -39,12 +39,12 @@ enum Step {
     /// The clusters that `ENDPOINT` may use.
     Scope(BTreeSet<ClusterId>),
     Failover(ClusterId, Option<BTreeSet<ClusterId>>),
-    /// Makes a placement decision and leaves it pending.
+    /// Places this spec in the placement index, and leaves the decision uncommitted.
     Take(PlacementSpec),
     TakeDatastore(PlacementSpec),
-    /// Commits all pending decisions.
+    /// Applies all uncommitted placement decisions to the fleet.
     Commit,
-    /// Drops all pending decisions.
+    /// Discards all uncommitted placement decisions.
     Drop,
     Release(u8),
     Query(PlacementSpec),
@@ -58,7 +58,7 @@ struct World {
     index: u64,
     placement_index: PlacementIndex,
     tickets: Vec<Ticket>,
-    /// Commands of the pending decisions, applied on commit.
+    /// Commands of the uncommitted placement decisions. `Step::Commit` applies them to the fleet.
     pending: Vec<CommandBody>,
     reservations: u8,
 }
@@ -99,7 +99,8 @@ impl World {
         self.replay_pending();
     }
 
-    /// Recomputes `ahead`. Drops all pending decisions if any of them would be rejected.
+    /// Rebuilds `ahead` by applying the uncommitted placement commands to a copy of the fleet.
+    /// Discards all of these commands if any is rejected.
     fn replay_pending(&mut self) {
         self.ahead = self.fleet.clone();
         let mut all = true;
@@ -161,8 +162,8 @@ impl World {
         Ok(())
     }
 
-    /// Asserts that the index and the scan agree, and find a placement exactly if the filters admit
-    /// some host.
+    /// Asserts that the placement index and the full scan agree on `query`, and that they find a
+    /// placement if and only if the placement filters admit some host.
     fn check(&mut self, query: &PlacementQuery<'_>) -> Result<Option<Placement>, TestCaseError> {
         let found = self.placement_index.decide(query);
         let expected = scan::decide(&self.ahead, self.placement_index.guides(), query);

@@ -22,7 +22,8 @@ fn image() -> BTreeSet<DatastoreId> {
     BTreeSet::from([store_id(100)])
 }
 
-/// Decides with both the full scan and the index, and asserts that they agree. Explains a refusal.
+/// Places `query` with both the full scan and the placement index, and asserts that they agree. If
+/// the query is refused, returns the explanation of the refusal.
 fn decide(fleet: &Fleet, query: &PlacementQuery<'_>) -> Result<Placement, Explanation> {
     let guides = Guides::learn(fleet);
     let found = scan::decide(fleet, &guides, query);
@@ -149,7 +150,7 @@ fn overcommit_ratios_apply_per_cluster() {
     assert_eq!(start(&cell, &sized(8, 1)), Ok(host_id(2)));
     let large = Demand { disk: Bytes::gib(300), ..demand() };
     assert_eq!(create(&cell, &large), Ok(store_id(100)));
-    // A datastore shared between clusters uses the lowest overcommit ratio.
+    // A datastore that several clusters share gets the lowest of their disk overcommit ratios.
     cell.host(1, facts(1, "main", &[100]));
     assert!(create(&cell, &large).is_err());
 }
@@ -204,7 +205,8 @@ fn smallest_reduction_of_scarce_resource_is_suggested() {
     let disk = Demand { disk: Bytes::gib(101), ..demand() };
     let refused = create(&cell, &disk).unwrap_err();
     assert_eq!(refused.relaxation, Some(Relaxation::LessDisk(Bytes::gib(1))));
-    // CPU and memory are both short, so no single change helps.
+    // The host lacks both CPU and memory for this request, so reducing only one of them does not
+    // help.
     assert_eq!(relaxation(&sized(5, 8)), None);
     let Some(Relaxation::LessMemory(cut)) = relaxation(&sized(1, 5)) else { panic!("memory") };
     let less = |cut: Bytes| Demand { memory: sized(1, 5).memory.saturating_sub(cut), ..demand() };

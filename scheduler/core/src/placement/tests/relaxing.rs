@@ -159,7 +159,8 @@ fn relaxation_shrinks_extra_disks_or_drops_datastore_labels() {
     assert_eq!(relaxation(&cell, &picky), Some(Relaxation::AnyDatastore));
 }
 
-/// Applies the relaxation to the demand or the fleet, and returns whether the request then fits.
+/// Makes the change that `relaxation` suggests to the demand or the fleet, and returns whether the
+/// refused request then fits.
 fn helps(cell: &Cell, demand: &Demand, relaxation: &Relaxation) -> bool {
     let (labels, image) = (Labels::new(), image());
     let mut fleet = cell.fleet.clone();

@@ -31,8 +31,8 @@ pub(super) struct ReserveBatch {
     reserve: Box<Reserve>,
     entries: Vec<BatchItem>,
     gang: bool,
-    /// The fleet in the placement index already includes this command, so the command's decisions
-    /// are settled.
+    /// True once the placement index's fleet includes this command. The index then stops counting
+    /// the command's placements as pending.
     is_reflected: bool,
 }
 
@@ -42,7 +42,8 @@ impl ReserveBatch {
     }
 }
 
-/// One item of a batch: its job, and its allocation until the batch is settled.
+/// One placement in a `Reserve` command: the request (job) that it belongs to, and its capacity
+/// held in the placement index.
 #[derive(Debug)]
 struct BatchItem {
     key: SlabKey,
@@ -53,17 +54,18 @@ struct BatchItem {
     ticket: Option<Ticket>,
 }
 
-/// A batch under construction.
+/// Collects placement decisions for the next `Reserve` command.
 #[derive(Default)]
 pub(super) struct BatchBuilder {
     specs: Vec<Arc<PlacementSpec>>,
     positions: BTreeMap<OrderedSpec, u32>,
-    /// The previous item's spec and its position, cached because consecutive items usually share a
-    /// spec.
+    /// The previous item's placement spec and its position in `specs`, cached because consecutive
+    /// items usually share a spec.
     last: Option<(Arc<PlacementSpec>, u32)>,
     items: Vec<ReserveItem>,
     entries: Vec<BatchItem>,
-    /// The job that preempted last, and its victims.
+    /// The latest placement request in this batch that needed preemption, and the victims that it
+    /// chose.
     victims: Option<(SlabKey, Vec<Victim>)>,
     bytes: usize,
     deadline: u64,
@@ -78,7 +80,8 @@ pub(super) struct Decided {
     pub ticket: Ticket,
 }
 
-/// Upper bounds on the encoded size of an item without disks and victims, and of one id.
+/// Upper bound on the encoded size of a `Reserve` item, excluding its disks and preemption victims.
+/// `ID_BYTES` is the bound for one id.
 const ITEM_BYTES: usize = 112;
 const ID_BYTES: usize = 36;
 
@@ -91,8 +94,9 @@ impl BatchBuilder {
         self.bytes
     }
 
-    /// The victims that a job has chosen in this batch. Other jobs' victims are not tracked, which
-    /// can cause a conflict and a retry.
+    /// The preemption victims that the placement request `job` has chosen in this batch. Other
+    /// requests' victims are not tracked, so two requests can choose the same victim, which causes
+    /// a retry.
     pub fn victims_of(&self, job: SlabKey) -> &[Victim] {
         self.victims.as_ref().filter(|(key, _)| *key == job).map_or(&[], |(_, victims)| victims)
     }
@@ -150,7 +154,8 @@ pub enum ReserveOutcome {
     Unknown,
 }
 
-/// Maximum number of attempts per item. Each retry means that another planner took the capacity.
+/// Maximum number of attempts to reserve one placement. An attempt is retried when another planner
+/// took the chosen capacity first.
 const TRIES_MAX: u8 = 32;
 /// Backoff in milliseconds after a proposal failed because there was no leader or the queue was
 /// full.
@@ -231,7 +236,8 @@ impl<R> PlacementWorker<R> {
                     job.failure = PlaceFailure::Unknown;
                 });
             }
-            // These failures need an operator or are permanent, so fail without retrying.
+            // The errors matched here are permanent or need an operator, so fail the placement
+            // requests without retrying.
             ReserveOutcome::Refused(
                 failure @ (PlaceFailure::LowSpace | PlaceFailure::TooLarge | PlaceFailure::Stopped),
             ) => {
@@ -283,8 +289,9 @@ impl<R> PlacementWorker<R> {
         }
     }
 
-    /// Fails a job after a rejection that no retry can fix. Reports `Unknown` if the job may hold
-    /// reservations anyway, unless the reservation ids belong to another request.
+    /// Fails a placement request after a rejection that no retry can fix. Reports `Unknown` if some
+    /// of its items may have been reserved anyway, unless the rejection is that a reservation id
+    /// belongs to another request.
     fn reject(&mut self, key: SlabKey, rejection: Rejection) {
         let is_foreign_id = matches!(rejection, Rejection::OtherReservation(_));
         let failure = if !is_foreign_id && self.may_hold_reservations(key) {
@@ -295,7 +302,8 @@ impl<R> PlacementWorker<R> {
         self.fail(key, failure);
     }
 
-    /// Whether any command of the job has created a reservation or may still do so.
+    /// Whether any `Reserve` command of this placement request has created a reservation or may
+    /// still do so.
     fn may_hold_reservations(&self, key: SlabKey) -> bool {
         let (Some(job), Some(index)) = (self.jobs.get(key), &self.index) else { return false };
         let is_held = |item: &PlaceItemRequest| {
@@ -305,8 +313,8 @@ impl<R> PlacementWorker<R> {
         job.has_unknown_outcome || job.in_flight > 0 || job.request.items.iter().any(is_held)
     }
 
-    /// Returns the reservation's actual placement. If two requests used the same id, the earlier
-    /// request determined it.
+    /// Returns the placement that the fleet records for reservation `id`. It differs from `place`
+    /// if an earlier request with the same id created the reservation.
     pub(super) fn actual_placement(
         &self,
         id: ReservationId,
@@ -324,7 +332,8 @@ impl<R> PlacementWorker<R> {
         }
     }
 
-    /// Releases the decisions of a batch that was never proposed.
+    /// Releases the capacity that the placement index holds for a batch of placements that was
+    /// never proposed.
     pub(super) fn withdraw(&mut self, mut builder: BatchBuilder) {
         for ticket in builder.entries.iter_mut().filter_map(|entry| entry.ticket.take()) {
             self.drop_ticket(ticket);
@@ -332,9 +341,9 @@ impl<R> PlacementWorker<R> {
         self.finish_items(builder.entries);
     }
 
-    /// Settles the pending decisions of commands that `fleet` already includes. The commands'
-    /// results arrive slightly later, and counting the decisions twice until then could refuse a
-    /// request that fits.
+    /// Releases the placement index's holds for `Reserve` commands that `fleet` already includes.
+    /// The commands' results arrive slightly later, and counting their capacity twice until then
+    /// could refuse a request that fits.
     pub(super) fn settle_reflected_batches(&mut self, fleet: &Fleet) {
         let Some(index) = &mut self.index else { return };
         for batch in self.batches.values_mut().filter(|batch| !batch.is_reflected) {
@@ -342,7 +351,8 @@ impl<R> PlacementWorker<R> {
             let is_reserved = |item: Option<&ReserveItem>| {
                 item.is_some_and(|item| fleet.reservation(item.id).is_some())
             };
-            // Rejected items have no reservation, so check both the first and the last item.
+            // The command was applied if one of its reservations exists. A rejected item has none,
+            // so check the last item as well as the first.
             batch.is_reflected = is_reserved(items.next()) || is_reserved(items.next_back());
             if batch.is_reflected {
                 for ticket in batch.entries.iter_mut().filter_map(|entry| entry.ticket.take()) {
@@ -374,7 +384,8 @@ impl<R> PlacementWorker<R> {
         }
     }
 
-    /// Handles the rejection of a whole command, because of its deadline or its content.
+    /// Handles a `Reserve` command that the state machine rejected as a whole, because its deadline
+    /// had passed or its content was invalid.
     fn rejected(&mut self, entries: Vec<BatchItem>, rejection: &Rejection) {
         if is_retryable(rejection) {
             self.requeue(entries, |job| job.failure = PlaceFailure::Full);
@@ -385,7 +396,8 @@ impl<R> PlacementWorker<R> {
         }
     }
 
-    /// Requeues all items of a batch, after calling `note` on each of their jobs.
+    /// Requeues all items of a `Reserve` command for a new decision, after calling `note` on the
+    /// placement request of each item.
     fn requeue(&mut self, entries: Vec<BatchItem>, note: impl Fn(&mut PlacementJob<R>)) {
         let attempts: Vec<_> =
             entries.iter().map(|entry| (entry.key, entry.item, entry.tries)).collect();
@@ -406,7 +418,8 @@ impl<R> PlacementWorker<R> {
         self.requeue_triggers.note_dropped();
     }
 
-    /// Marks the items as not in flight. Returns the keys of their jobs, without duplicates.
+    /// Records that these items' `Reserve` command is no longer in flight. Returns the keys of
+    /// their placement requests, without duplicates.
     fn finish_items(&mut self, entries: Vec<BatchItem>) -> Vec<SlabKey> {
         let mut keys = Vec::new();
         for entry in entries {

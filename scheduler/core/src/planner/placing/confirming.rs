@@ -11,16 +11,18 @@ use super::worker::PlacementWorker;
 
 #[derive(Debug, Default)]
 pub(super) struct Confirming {
-    /// The fleet is confirmed current for all jobs up to this arrival number.
+    /// Sequence number of the latest placement request for which this replica's fleet is confirmed
+    /// up to date. Covers all earlier requests too.
     confirmed: u64,
-    /// A confirmation is in progress for the jobs up to this arrival number.
+    /// Sequence number of the latest placement request that the running check of this replica's
+    /// freshness covers, if a check is running.
     requested: Option<u64>,
     waiting: Vec<PlacementAttempt>,
 }
 
 impl<R> PlacementWorker<R> {
-    /// Whether the index is current enough to respond to this job. If not, the attempt is requeued
-    /// after the next confirmation.
+    /// Whether this replica's fleet is confirmed to include everything committed before the
+    /// attempt's request arrived. If not, the attempt is requeued after the next confirmation.
     pub(super) fn is_confirmed(&mut self, attempt: PlacementAttempt) -> bool {
         let Some(job) = self.jobs.get_mut(attempt.key) else { return false };
         if !self.limits.confirms || job.arrival <= self.confirming.confirmed {
@@ -31,9 +33,9 @@ impl<R> PlacementWorker<R> {
         false
     }
 
-    /// Whether the caller should confirm freshness: get the cell's read index, follow a fleet that
-    /// has reached it, and then call [`Self::confirm`]. Only one confirmation is in progress at a
-    /// time.
+    /// Whether the caller should confirm that this replica is up to date: get the cell's Raft read
+    /// index, pass the worker a fleet that has reached it, and then call [`Self::confirm`]. Only
+    /// one confirmation is in progress at a time.
     pub fn wants_confirmation(&mut self) -> bool {
         let wants = self.confirming.requested.is_none() && !self.confirming.waiting.is_empty();
         if wants {
@@ -42,8 +44,8 @@ impl<R> PlacementWorker<R> {
         wants
     }
 
-    /// Completes a confirmation. `Ok` means that the fleet includes everything committed before the
-    /// confirmation was requested.
+    /// Records the outcome of a check that this replica is up to date. `Ok` means that the fleet
+    /// includes everything committed before the check was requested.
     pub fn confirm(&mut self, outcome: &Result<(), PlaceFailure>) {
         let Some(requested) = self.confirming.requested.take() else { return };
         if outcome.is_ok() {

@@ -12,7 +12,8 @@ use crate::planner::requeue::ChangeKinds;
 use berth_model::{EndpointId, Placement, PlacementSpec, Victim};
 use std::sync::Arc;
 
-/// Maximum number of retries for an item that was refused while other decisions were pending.
+/// Maximum number of retries for a placement that found no host while uncommitted placements, which
+/// could still fail, held capacity.
 const REFUSALS_MAX: u8 = 2;
 
 /// A placement that was found and is counted in the placement index.
@@ -23,7 +24,7 @@ struct FoundPlacement {
     ticket: Ticket,
 }
 
-/// An item that could not be placed, given the placements found before it.
+/// An item of a placement request that does not fit once the request's earlier items are placed.
 struct UnplacedItem {
     item: u32,
     found_before: usize,
@@ -46,8 +47,9 @@ fn find(
     let (place, victims) = match earlier_victims {
         [] => index.decide(&query).map(|it| (it, Vec::new())).or_else(|| index.displace(&query))?,
         _ => {
-            // The index still counts the victims of earlier items. This is merely conservative,
-            // unless a required placement rule counts those victims.
+            // The placement index still counts the VMs that earlier items preempt. That only
+            // understates the free capacity, so its answer is safe unless a required placement rule
+            // counts those VMs.
             let has_no_rule = index.matched(&query).required.is_empty();
             let free = has_no_rule.then(|| index.decide(&query)).flatten();
             free.map(|it| (it, Vec::new()))
@@ -91,8 +93,9 @@ impl<R> PlacementWorker<R> {
         }
     }
 
-    /// Whether the item's reservation already exists, as after a repeated request. If so, responds
-    /// with it once the fleet is confirmed current.
+    /// Whether the item's reservation already exists, for example because the client repeated its
+    /// request. If so, responds with that reservation once this replica's fleet is confirmed up to
+    /// date.
     fn already_held(
         &mut self,
         attempt: PlacementAttempt,
@@ -185,8 +188,8 @@ impl<R> PlacementWorker<R> {
         (found, unplaced)
     }
 
-    /// Whether every item already has a reservation, because an earlier command of the gang was
-    /// applied.
+    /// Whether every item of a gang already has a reservation, because an earlier `Reserve` command
+    /// for the gang was applied.
     fn all_held(&mut self, attempt: PlacementAttempt) -> bool {
         let (Some(job), Some(index)) = (self.jobs.get(attempt.key), &self.index) else {
             return false;
@@ -212,7 +215,8 @@ impl<R> PlacementWorker<R> {
         unplaced: &[UnplacedItem],
     ) {
         let revision = self.index.as_ref().map_or(0, |index| index.fleet().index());
-        // Items of the same shape share the explanation of the first such item.
+        // Unplaced items with the same endpoint and spec share one explanation of the refusal,
+        // computed for the first of them.
         let mut explained: Vec<(AttemptClass, u64)> = Vec::new();
         for UnplacedItem { item, found_before } in unplaced {
             self.counts.refused += 1;
@@ -252,7 +256,8 @@ impl<R> PlacementWorker<R> {
         self.drop_found(found);
     }
 
-    /// Requests an explanation for one item, assuming that the placements in `found` are reserved.
+    /// Requests an explanation of why one item does not fit, assuming that the placements in
+    /// `found` are reserved.
     fn request_explanation(
         &mut self,
         key: SlabKey,
@@ -283,13 +288,15 @@ impl<R> PlacementWorker<R> {
         self.explaining.enqueue(explain_request, target)
     }
 
-    /// Whether a refusal is final: no pending decision could still fail, or the item has been
-    /// refused often enough. The second case covers a worker that is never idle.
+    /// Whether a placement refusal is final: no uncommitted placement could still fail and free
+    /// capacity, or the item was already retried `REFUSALS_MAX` times. Without that limit, a worker
+    /// that is never idle would retry forever.
     fn is_final(&self, attempt: PlacementAttempt, builder_open: bool) -> bool {
         attempt.refusals >= REFUSALS_MAX || (self.batches.is_empty() && !builder_open)
     }
 
-    /// Handles an attempt that found no placement: defers, parks or refuses it.
+    /// Handles an attempt that found no placement. Retries it after the commands in flight finish,
+    /// lets it wait for free capacity, or refuses it.
     fn no_place(&mut self, attempt: PlacementAttempt, builder_open: bool, now: Now) {
         if !self.is_final(attempt, builder_open) {
             self.tentative_refusals.push((self.next_batch + u64::from(builder_open), attempt));
@@ -316,7 +323,8 @@ impl<R> PlacementWorker<R> {
         self.parked.park(class, refused, (job.arrival, position), attempt);
     }
 
-    /// Refuses a placement attempt without further retries, and requests an explanation.
+    /// Refuses a placement attempt without further retries, and queues the computation of the
+    /// refusal's explanation.
     pub(super) fn refuse(&mut self, attempt: PlacementAttempt) {
         match attempt.unit {
             JobUnit::Item(item) => {
@@ -331,7 +339,8 @@ impl<R> PlacementWorker<R> {
             JobUnit::Whole => {
                 let (found, unplaced) = self.find_all(attempt.key);
                 if unplaced.is_empty() {
-                    // Capacity appeared at the last moment, so requeue the job to reserve it.
+                    // The gang fits after all, because capacity was freed since its last attempt.
+                    // Requeue it so that it is reserved.
                     self.drop_found(found);
                     self.queue(attempt);
                 } else {

@@ -28,7 +28,8 @@ pub(super) struct ExplainRequest {
     pub hosts: usize,
 }
 
-/// A placement that counts as reserved while the explanation is computed.
+/// Placement of an earlier item of a request. It counts as reserved while a later item's refusal is
+/// explained.
 #[derive(Debug)]
 pub(super) struct AssumedPlacement {
     pub id: ReservationId,
@@ -38,7 +39,7 @@ pub(super) struct AssumedPlacement {
     pub victims: Vec<Victim>,
 }
 
-/// The recipient of an explanation.
+/// The placement request, or single item, that waits for the explanation of its refusal.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ExplainTarget {
     Item(SlabKey, u32),
@@ -54,20 +55,22 @@ impl ExplainTarget {
     }
 }
 
-/// The explanations that are pending.
+/// Queue of placement refusals whose explanations are yet to be computed or delivered.
 #[derive(Debug, Default)]
 pub(super) struct ExplainQueue {
     last: u64,
-    /// Requests that have not been started.
+    /// Requests for an explanation whose computation has not started, each with its sequence
+    /// number.
     queue: VecDeque<(u64, ExplainRequest)>,
-    /// Queued explanations that other requests of the same shape may share.
+    /// Sequence numbers of the queued explanations that other refused requests may share. The key
+    /// is the endpoint and spec, and the number of hosts to list.
     open: BTreeMap<(AttemptClass, usize), u64>,
     targets: BTreeMap<u64, Vec<ExplainTarget>>,
 }
 
 impl ExplainQueue {
-    /// Queues an explanation, or joins an equivalent queued one. Returns its number, for use with
-    /// `join`.
+    /// Queues the computation of a refusal's explanation for `target`, or adds `target` to an
+    /// equivalent queued computation. Returns the computation's number, for use with `join`.
     pub fn enqueue(&mut self, request: ExplainRequest, target: ExplainTarget) -> u64 {
         let class = AttemptClass::Shape(request.endpoint, OrderedSpec(Arc::clone(&request.spec)));
         let key = (class, request.hosts);
@@ -91,14 +94,14 @@ impl ExplainQueue {
     }
 }
 
-/// An explanation to compute. It can run on any thread.
+/// The work of explaining one placement refusal. It can run on any thread.
 #[derive(Debug)]
 pub struct ExplainTask {
     number: u64,
     request: ExplainRequest,
 }
 
-/// A computed explanation.
+/// The computed explanation of a placement refusal.
 #[derive(Debug)]
 pub struct Explained {
     number: u64,
@@ -107,7 +110,7 @@ pub struct Explained {
 }
 
 impl ExplainTask {
-    /// Computes the explanation. Scans every host.
+    /// Computes why the item cannot be placed. Scans every host.
     pub fn run(self) -> Explained {
         let ExplainRequest { fleet, before, id, endpoint, spec, hosts } = self.request;
         let index = fleet.index();
@@ -121,7 +124,8 @@ impl ExplainTask {
     }
 }
 
-/// Returns a copy of the fleet with the assumed placements reserved.
+/// Returns a copy of the fleet in which `before`, the placements of the request's earlier items,
+/// are reserved.
 fn with_assumed(fleet: &Fleet, before: Vec<AssumedPlacement>) -> Fleet {
     let mut fleet = fleet.clone();
     let reservation = |victim: &Victim| match victim {
@@ -153,15 +157,15 @@ fn with_assumed(fleet: &Fleet, before: Vec<AssumedPlacement>) -> Fleet {
         RequestId::from_bytes([0; 16]),
         CommandBody::Reserve(Box::new(reserve)),
     );
-    // Errors are ignored: a rejected item allocates nothing, so the explanation describes the fleet
-    // without that item.
+    // Errors are ignored: a rejected reservation allocates nothing, so the refusal is then
+    // explained on a fleet without that reservation.
     let _ = fleet.apply(fleet.index(), fleet.time(), command);
     fleet
 }
 
 impl<R> PlacementWorker<R> {
-    /// Returns the next explanation to compute for a waiting request. Any number of explanations
-    /// may be in progress.
+    /// Returns the next task that explains the refusal of a waiting placement request. Any number
+    /// of tasks may be in progress.
     pub fn next_explanation(&mut self) -> Option<ExplainTask> {
         loop {
             let (number, request) = self.explaining.queue.pop_front()?;
@@ -179,7 +183,7 @@ impl<R> PlacementWorker<R> {
         }
     }
 
-    /// Delivers an explanation to all jobs that are waiting for it.
+    /// Delivers the explanation of a refusal to all placement requests that are waiting for it.
     pub fn explained(&mut self, explained: &Explained) {
         let Explained { number, index, explanation } = explained;
         for target in self.explaining.targets.remove(number).unwrap_or_default() {

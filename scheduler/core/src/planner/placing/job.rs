@@ -21,15 +21,16 @@ pub(super) struct PlacementJob<R> {
     remaining: usize,
     revision: u64,
     blocker: Option<u32>,
-    /// A command with items of this job had an unknown outcome.
+    /// True if a `Reserve` command with items of this request had an unknown outcome, so those
+    /// items may be reserved.
     pub has_unknown_outcome: bool,
-    /// Number of items in commands that are in flight.
+    /// Number of this request's items in `Reserve` commands whose outcome is not known yet.
     pub in_flight: u32,
     /// The failure to report if the deadline passes.
     pub failure: PlaceFailure,
 }
 
-/// The part of a job that is decided in one step.
+/// The part of a placement request that is decided in one step: one item or all items.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum JobUnit {
     Item(u32),
@@ -44,9 +45,11 @@ pub(super) struct PlacementAttempt {
     pub unit: JobUnit,
     /// Number of times that the state machine rejected a decision for this item or job.
     pub tries: u8,
-    /// Number of refusals while other decisions were pending and could still fail.
+    /// Number of times that this attempt found no placement while uncommitted placements, which
+    /// could still fail, held capacity.
     pub refusals: u8,
-    /// The attempt is retried as the first of a class of equivalent refused requests.
+    /// True if this attempt is the retry for a group of equivalent refused requests. The group's
+    /// next request is retried only if this attempt succeeds.
     pub first_of_class: bool,
 }
 
@@ -59,11 +62,11 @@ impl PlacementAttempt {
     }
 }
 
-/// A class of placement requests that all get the same result.
+/// Key that groups equivalent placement requests, which all get the same result.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum AttemptClass {
     Shape(EndpointId, OrderedSpec),
-    /// A gang, which always forms its own class.
+    /// A gang. It is never grouped with other requests.
     Whole(SlabKey),
 }
 
@@ -131,7 +134,8 @@ impl<R> PlacementJob<R> {
         items.map(|item| self.spec(item.wish).demand.priority).max().unwrap_or_default()
     }
 
-    /// The spec at a position, which was validated when the job arrived.
+    /// The placement spec at `position` in the request's spec list. All positions were validated
+    /// when the request arrived.
     pub fn spec(&self, position: u32) -> &Arc<PlacementSpec> {
         &self.request.wishes[position as usize]
     }
@@ -154,7 +158,8 @@ impl<R> PlacementJob<R> {
         self.remaining == 0
     }
 
-    /// Refuses every undecided item with the explanation of the item that did not fit.
+    /// Refuses every undecided item of a gang with `explanation`, the reason why item `blocker` did
+    /// not fit.
     pub fn refuse_all(&mut self, blocker: u32, explanation: &Explanation) {
         self.blocker = Some(blocker);
         for open in self.answers.iter_mut().filter(|answer| answer.is_none()) {

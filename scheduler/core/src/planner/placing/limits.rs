@@ -9,14 +9,15 @@ pub struct WorkerLimits {
     pub planner: u64,
     /// Maximum number of decisions per call of `PlacementWorker::turn`.
     pub turn_items: usize,
-    /// Maximum number of items per command.
+    /// Maximum number of placements per `Reserve` command.
     pub batch_items: usize,
     /// Size in bytes at which a command is full. A gang may exceed it, up to `command_bytes`.
     pub batch_bytes: usize,
     pub command_bytes: usize,
     /// Maximum number of commands in flight.
     pub batches: usize,
-    /// Number of commands that may be in flight regardless of how few items they hold.
+    /// Number of `Reserve` commands that may be in flight however few items they hold. Beyond it,
+    /// the worker waits for enough items to build a larger command.
     pub small_batches: usize,
     /// Maximum lifetime of a reservation, in milliseconds.
     pub max_hold_ms: Option<u64>,
@@ -28,9 +29,11 @@ pub struct WorkerLimits {
 impl WorkerLimits {
     /// Default limits for a log whose commands are at most `command_bytes` long.
     pub fn new(replica: u64, command_bytes: usize, max_hold_ms: Option<u64>) -> Self {
-        // Size of a command that still fits in a log entry together with other commands.
+        // Size limit in bytes for a `Reserve` command, low enough that the command can share a Raft
+        // log entry with others.
         const ENTRY_BYTES: usize = 224 << 10;
-        // Leave room for the envelope and the command's own fields.
+        // Reserve 1 KiB of the command size limit for the envelope and for the `Reserve` command's
+        // fields other than its items.
         let command_bytes = command_bytes.saturating_sub(1 << 10);
         Self {
             replica,

@@ -20,7 +20,7 @@ pub struct PlaceBatch {
     /// If set, either all items are placed or none is.
     pub gang: Option<GangId>,
     pub mode: PlaceMode,
-    /// Maximum number of hosts whose individual refusal reason an explanation lists.
+    /// Maximum number of hosts for which the explanation of a refusal lists an individual reason.
     pub explain_hosts: usize,
 }
 
@@ -56,8 +56,8 @@ pub struct PlacedItem {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlaceAnswer {
-    /// Log index at which the response is valid: the index of the decision's fleet or of the last
-    /// commit.
+    /// Raft log index at which the response is valid: that of the fleet state on which the items
+    /// were decided, or of the request's last committed `Reserve` command.
     pub revision_index: u64,
     /// One result per item, in request order.
     pub items: Vec<Result<PlacedItem, Box<Explanation>>>,

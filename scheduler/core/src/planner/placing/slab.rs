@@ -1,6 +1,7 @@
 //! A generational slab for jobs: constant-time lookup, and keys are never reused.
 
-/// Identifies one entry permanently. A later entry in the same slot has another generation.
+/// Key of a slab entry. It never matches another entry, because reusing a slot changes the slot's
+/// generation number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SlabKey {
     slot: u32,

@@ -22,7 +22,8 @@ type TestWorker = PlacementWorker<&'static str>;
 struct World {
     cell: Cell,
     workers: Vec<TestWorker>,
-    /// Commands in flight, with the index of their worker, in the order of proposal.
+    /// `Reserve` commands that were proposed but not yet applied, each with the index of its
+    /// placement worker, in the order of proposal.
     log: Vec<(usize, ReserveProposal)>,
     answers: Vec<FinishedJob<&'static str>>,
     ms: u64,
@@ -103,7 +104,8 @@ impl World {
         self.workers[worker].settle(proposal.number, outcome, &fleet, now);
     }
 
-    /// Alternates turns and deliveries until no command is in flight.
+    /// Alternately runs the placement workers and applies their commands, until no command is in
+    /// flight.
     fn run(&mut self) {
         for _ in 0..1000 {
             for worker in 0..self.workers.len() {
@@ -210,7 +212,8 @@ fn in_flight_decisions_count_against_capacity() {
     let request = world.new_request(1, small());
     world.submit(0, "late", request);
     world.turn(0);
-    // The in-flight commands could still fail, so the request is retried once they are settled.
+    // The request does not fit, but the in-flight commands that hold the capacity could still fail.
+    // So it is answered only after their outcome is known.
     assert!(!world.is_answered("late"));
     world.run();
     assert_eq!(world.held(), 4);
@@ -272,8 +275,8 @@ fn gang_reserves_nothing_after_losing_race_to_other_worker() {
     world.run();
     assert_eq!(world.hosts_of("other").len(), 4);
     let answer = world.answer("team").unwrap();
-    // The explanation is for the fifth item, assuming that the first four take the remaining
-    // capacity.
+    // The gang's refusal is explained for its fifth item, assuming that the first four items take
+    // the remaining capacity.
     assert_eq!(answer.blocker, Some(4));
     let explanation = answer.items[0].as_ref().unwrap_err();
     assert_eq!(explanation.refused.get(&Filter::Capacity), Some(&2));
@@ -292,7 +295,8 @@ fn dry_run_returns_placements_without_reserving() {
     assert_eq!(answer.revision_index, world.cell.index);
     assert_eq!(answer.items.iter().filter(|item| item.is_ok()).count(), 4);
     assert!(answer.items[0].as_ref().unwrap().reservation.is_none());
-    // The first four items count against the fifth, although they are not reserved.
+    // The dry run's first four items use up the host's capacity, although they are not reserved, so
+    // the fifth is refused.
     let explanation = answer.items[4].as_ref().unwrap_err();
     assert_eq!(explanation.refused.get(&Filter::Capacity), Some(&1));
     assert_eq!(explanation.considered, 1);
@@ -422,8 +426,8 @@ fn concurrent_workers_preserve_failover_capacity() {
     let mut policy = world.cell.fleet.cluster(CLUSTER).unwrap().policy.clone();
     policy.admission = Admission::HostFailures { count: 1 };
     world.cell.apply(CommandBody::SetPolicy { cluster: CLUSTER, policy }).unwrap();
-    // Each request takes three of a host's four CPUs, so only one request leaves room for a
-    // failover.
+    // Each request takes three of a host's four CPUs. With two hosts, admitting both requests would
+    // leave no capacity for a failover.
     let demand = Demand { cpu: MilliCpus::whole(3), ..small() };
     for (worker, name) in [(0, "one"), (1, "other")] {
         let request = world.new_request(1, demand.clone());

@@ -6,8 +6,8 @@ use super::slab::SlabKey;
 use super::worker::{Now, PlacementWorker};
 
 impl<R> PlacementWorker<R> {
-    /// Refuses the parked attempts of jobs whose wait has ended, and fails the jobs whose deadline
-    /// has passed.
+    /// Refuses the unplaced items of requests whose time to wait for capacity has ended, and fails
+    /// the requests whose deadline has passed.
     pub(super) fn end_waits(&mut self, now: Now) {
         while let Some((end, key)) = self.deadlines.first().copied().filter(|(at, _)| *at <= now.ms)
         {
@@ -24,8 +24,8 @@ impl<R> PlacementWorker<R> {
         }
     }
 
-    /// Requeues attempts that were refused while commands were in flight, once those commands are
-    /// settled.
+    /// Requeues placement attempts that found no host while `Reserve` commands were in flight, once
+    /// the outcomes of those commands are known.
     pub(super) fn requeue_tentative(&mut self) {
         let oldest = self.batches.keys().next().copied().unwrap_or(u64::MAX);
         let ready: Vec<PlacementAttempt> = self
@@ -47,7 +47,8 @@ impl<R> PlacementWorker<R> {
         }
     }
 
-    /// Removes and returns all parked attempts of a job.
+    /// Removes and returns all attempts of the placement request `key` that are waiting for free
+    /// capacity.
     pub(super) fn unpark(&mut self, key: SlabKey) -> Vec<PlacementAttempt> {
         let Some(job) = self.jobs.get(key) else { return Vec::new() };
         let arrival = job.arrival;

@@ -25,22 +25,22 @@ pub struct Now {
     pub leader: Timestamp,
 }
 
-/// The worker's activity since the counts were last read.
+/// Counters of a placement worker's activity since they were last read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WorkerCounts {
-    /// Decisions made, including retries.
+    /// Number of placement decisions made, including retries.
     pub decided: u64,
-    /// Reservations that were applied.
+    /// Number of reservations that the state machine created.
     pub held: u64,
-    /// Placements returned by dry runs.
+    /// Number of placements returned by dry runs.
     pub told: u64,
-    /// Final refusals.
+    /// Number of items that were refused without a further retry.
     pub refused: u64,
     /// Decisions that the state machine rejected because of a concurrent change.
     pub conflicts: u64,
 }
 
-/// A response and its recipient.
+/// The reply channel of a finished placement request, and the response to send on it.
 pub type FinishedJob<R> = (R, Result<PlaceAnswer, PlaceFailure>);
 
 /// Decides placement requests. See the module documentation.
@@ -48,17 +48,19 @@ pub type FinishedJob<R> = (R, Result<PlaceAnswer, PlaceFailure>);
 pub struct PlacementWorker<R> {
     pub(super) limits: WorkerLimits,
     pub(super) index: Option<PlacementIndex>,
-    /// Pending decisions were settled, but the placement index counts them until its next sync.
+    /// True if the placement index still counts the capacity of decisions that are no longer
+    /// pending. The next sync of the index releases it.
     pub(super) stale: bool,
     pub(super) jobs: Slab<PlacementJob<R>>,
     pub(super) arrivals: u64,
     queue: FairQueue<AttemptOrder, PlacementAttempt>,
-    /// Attempts that were refused while commands were in flight, each with a batch number. An
-    /// attempt is retried once all batches with lower numbers have an outcome.
+    /// Placement attempts that found no host while `Reserve` commands were in flight, each with a
+    /// command number. An attempt is retried once all commands with lower numbers have an outcome.
     pub(super) tentative_refusals: Vec<(u64, PlacementAttempt)>,
     pub(super) parked: Parked<AttemptClass, AttemptOrder, PlacementAttempt>,
     pub(super) requeue_triggers: RequeueTriggers,
-    /// Each job's next timer: the end of its wait or its deadline.
+    /// Next timeout of each placement request, in milliseconds: the end of its wait for capacity,
+    /// or its deadline.
     pub(super) deadlines: BTreeSet<(u64, SlabKey)>,
     pub(super) batches: BTreeMap<u64, ReserveBatch>,
     pub(super) next_batch: u64,
@@ -191,7 +193,8 @@ impl<R> PlacementWorker<R> {
         !self.parked.is_empty()
     }
 
-    /// The time in milliseconds at which the next turn is due, even without any event.
+    /// The time in milliseconds at which [`Self::turn`] must be called next, even if no request or
+    /// result arrives.
     pub fn next_turn(&self, now: Now) -> Option<u64> {
         let end = self.deadlines.first().map(|(end, _)| *end);
         let decide = self.may_decide().then(|| self.paused_until.max(now.ms));
@@ -208,7 +211,8 @@ impl<R> PlacementWorker<R> {
         }
     }
 
-    /// Drops the placement index if the worker is idle. The index is as large as the fleet.
+    /// Frees the placement index if the worker is idle, because the index takes as much memory as
+    /// the fleet.
     pub fn rest(&mut self) {
         if self.jobs.len() == 0 && self.batches.is_empty() {
             self.index = None;
@@ -238,7 +242,8 @@ impl<R> PlacementWorker<R> {
         self.settle_reflected_batches(fleet);
         match &mut self.index {
             Some(index) => {
-                // Track changes only if some refused attempt could be retried.
+                // Record the fleet's changes only if a refused placement is waiting for a change to
+                // trigger its retry.
                 if !self.parked.is_empty() || !self.tentative_refusals.is_empty() {
                     self.requeue_triggers.note(index.fleet(), fleet);
                 }
@@ -249,7 +254,8 @@ impl<R> PlacementWorker<R> {
         self.stale = false;
     }
 
-    /// Removes settled decisions from the placement index.
+    /// Resyncs the placement index if it still counts the capacity of decisions that are no longer
+    /// pending.
     pub(super) fn refresh(&mut self) {
         if !std::mem::take(&mut self.stale) {
             return;
@@ -260,10 +266,11 @@ impl<R> PlacementWorker<R> {
         }
     }
 
-    /// Whether to decide now or let the queue grow. A few large commands cost far less than many
-    /// small commands, because each is replicated, synced and applied separately. So once
-    /// `small_batches` commands are in flight, the next waits until it would hold as many items as
-    /// they do together. The delay is bounded by the latency of the commands in flight.
+    /// Whether to place the queued items now or let the queue grow. A few large `Reserve` commands
+    /// cost far less than many small ones, because each is replicated, synced and applied
+    /// separately. So once `small_batches` commands are in flight, the next command waits until it
+    /// would hold as many items as all in-flight commands together. The delay is bounded by the
+    /// latency of those commands.
     fn may_decide(&self) -> bool {
         let in_flight = self.batches.len();
         let items = || self.batches.values().map(ReserveBatch::len).sum();
@@ -300,7 +307,8 @@ impl<R> PlacementWorker<R> {
         self.dispatch(builder, None, now);
     }
 
-    /// Queues an attempt by its priority, endpoint and job's age.
+    /// Queues a placement attempt, ordered by its priority, its endpoint and the age of its
+    /// request.
     pub(super) fn queue(&mut self, attempt: PlacementAttempt) {
         let Some(job) = self.jobs.get(attempt.key) else { return };
         let (priority, endpoint, position) = match attempt.unit {

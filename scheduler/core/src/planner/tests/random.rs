@@ -82,7 +82,8 @@ proptest! {
                 }
             }
         }
-        // The container VMs that still wait do not fit: a fresh planner also refuses them.
+        // No container VM that fits was left waiting: a new planner must also refuse every VM that
+        // still waits.
         let nowhere = |item: &PlaceItem| matches!(item.decision, Decision::Nowhere(_));
         let left = plan(&scenario.cell);
         prop_assert!(left.iter().all(nowhere), "{}", render(&left));

@@ -5,9 +5,9 @@ use super::*;
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
-    /// Uses a fuller cluster with more churn than the random-operation tests. Most failures are
-    /// covered, some hosts are short of capacity, and departures free capacity on hosts that many
-    /// plans skip.
+    /// Uses a fuller cluster, and more VM arrivals and departures, than the random-operation tests.
+    /// Most host failures leave enough capacity to restart all VMs, but some hosts are nearly full,
+    /// and departures free capacity on hosts that many restart plans skip.
     #[test]
     fn cached_plans_match_recomputed_plans_under_churn_in_full_cluster(
         seed in any::<u64>(),

@@ -91,11 +91,13 @@ pub fn plan_moves(
     if exchanging.emptied.len() > plain.emptied.len() { exchanging } else { plain }
 }
 
-/// The VMs to exchange next, with the best candidate last.
+/// VMs to move next because they leave CPU or memory on their host unusable. The VM that wastes
+/// most is last.
 #[derive(Default)]
 struct ExchangeQueue {
     vms: Vec<usize>,
-    /// The length of the undo journal when the queue was filled.
+    /// Number of moves planned when the queue was last filled. The queue is refilled only after
+    /// that number has changed.
     filled_at: Option<usize>,
 }
 
@@ -109,8 +111,8 @@ impl<A: Fn(usize, usize, &[usize]) -> bool> Packer<'_, A> {
             }
             let host_worth = self.worth(self.hosts[host].limit);
             if exchanges {
-                // Exchanging VMs to recover stranded capacity also needs free capacity, so do it
-                // before emptying hosts uses that up.
+                // First move the VMs that leave CPU or memory on their hosts unusable. These moves
+                // need free capacity too, so make them before emptying a host uses it up.
                 self.exchange(&mut queue, consumed + host_worth * 3 / 2);
             }
             // Skip a host that has received VMs, because no VM may move twice.
@@ -129,7 +131,8 @@ impl<A: Fn(usize, usize, &[usize]) -> bool> Packer<'_, A> {
         Plan { moves: self.journal, emptied }
     }
 
-    /// Returns the hosts that could be emptied, cheapest first.
+    /// Returns the hosts that consolidation could empty, starting with the host that is cheapest to
+    /// empty.
     fn candidates(&self) -> Vec<usize> {
         let can_empty = |&host: &usize| {
             let (row, on) = (&self.hosts[host], &self.on[host]);
@@ -164,8 +167,9 @@ impl<A: Fn(usize, usize, &[usize]) -> bool> Packer<'_, A> {
         is_empty
     }
 
-    /// Exchanges VMs between hosts until the value of the free capacity has grown by `wanted`, or
-    /// no useful exchange remains.
+    /// Exchanges VMs between hosts to make unusable free capacity usable. Stops when the cost
+    /// model's value of all free capacity has grown by `wanted`, or when no useful exchange
+    /// remains.
     fn exchange(&mut self, queue: &mut ExchangeQueue, wanted: i64) {
         while self.gained < wanted {
             let filled_at = Some(self.journal.len());
@@ -188,7 +192,8 @@ impl<A: Fn(usize, usize, &[usize]) -> bool> Packer<'_, A> {
         }
     }
 
-    /// Returns the VMs that strand capacity, one per shape and host, with the worst last.
+    /// Returns the VMs that leave CPU or memory on their host unusable, one per VM size and host.
+    /// The VM that wastes most is last.
     fn stranding_vms(&mut self) -> Vec<usize> {
         if !self.spend(self.vms.len()) {
             return Vec::new();
@@ -204,8 +209,9 @@ impl<A: Fn(usize, usize, &[usize]) -> bool> Packer<'_, A> {
         found.into_iter().rev().map(|(_, vm)| vm).collect()
     }
 
-    /// Returns the value that the host's free capacity would gain without the VM, minus the VM's
-    /// price. Returns zero for a host's only VM, which [`Self::empty`] handles.
+    /// Returns how much capacity `vm` wastes on its host: the value that the host's free capacity
+    /// would gain without the VM, minus the VM's own value in the cost model. Returns zero for a
+    /// host's only VM, which [`Self::empty`] handles.
     fn stranded_by(&self, vm: usize) -> i64 {
         let VmRow { host, charge, .. } = self.vms[vm];
         if self.on[host].len() + self.arrivals[host] < 2 {

@@ -38,14 +38,15 @@ pub struct Packer<'a, A> {
     /// The number of VMs that moved to each host.
     pub arrivals: Vec<usize>,
     pub journal: Vec<Move>,
-    /// Total increase so far in the value of all hosts' free capacity.
+    /// How much the planned moves have increased the value that the packing cost model assigns to
+    /// all hosts' free capacity.
     pub gained: i64,
     /// Number of VM displacements that may still be tried for the current host evacuation or VM
     /// exchange.
     pub attempts_left: u32,
     budget: Budget,
     work: usize,
-    /// The host at which the next search for displacements starts.
+    /// The host at which the next search for VMs to displace starts.
     cursor: usize,
 }
 
@@ -56,8 +57,8 @@ struct Displacement {
     vms: Vec<usize>,
 }
 
-/// The two best target hosts for each VM size, ignoring rules. Two are cached because a VM may
-/// already be on the best host.
+/// The two best target hosts for each VM size (CPU, memory), ignoring placement rules. Two are
+/// cached because the VM to move may already be on the best host.
 type DirectTargets = BTreeMap<(u64, u64), [Option<usize>; 2]>;
 
 impl<'a, A: Fn(usize, usize, &[usize]) -> bool> Packer<'a, A> {
@@ -129,7 +130,8 @@ impl<'a, A: Fn(usize, usize, &[usize]) -> bool> Packer<'a, A> {
         self.free_capacity.close(to);
         let has_room = displacement.vms.iter().all(|&other| self.relocate(other, depth - 1));
         self.free_capacity.open(to);
-        // The displaced VMs may have changed what the rules allow.
+        // Check the placement rules again, because moving the displaced VMs may have changed
+        // whether `vm` is allowed on `to`.
         let moved = has_room && (self.allowed)(vm, to, &self.at) && self.apply_move(vm, to);
         if !moved {
             self.undo(start);
@@ -137,8 +139,8 @@ impl<'a, A: Fn(usize, usize, &[usize]) -> bool> Packer<'a, A> {
         moved
     }
 
-    /// Scans the next hosts from `cursor`, and returns the cheapest displacements with an estimated
-    /// cost below `limit`.
+    /// Scans the hosts after `cursor` for sets of VMs that could move away to free capacity for
+    /// `vm`. Returns the cheapest sets with an estimated cost below `limit`.
     fn displacements(&mut self, vm: usize, depth: u32, limit: i64) -> Vec<Displacement> {
         let (mut found, mut targets) = (Vec::new(), DirectTargets::new());
         for _ in 0..self.hosts.len().min(self.settings.neighbours as usize) {
@@ -172,8 +174,8 @@ impl<'a, A: Fn(usize, usize, &[usize]) -> bool> Packer<'a, A> {
         let movable: Vec<usize> = self.movable_on(host).collect();
         for same_shape in movable.chunk_by(|&a, &b| self.vms[a].charge == self.vms[b].charge) {
             let other = self.vms[same_shape[0]].charge;
-            // Skip a VM that has at least as much CPU and memory as the incoming VM, because it is
-            // at least as hard to place.
+            // Do not displace a VM that has at least as much CPU and memory as the incoming VM,
+            // because it would be at least as hard to place.
             if excess(charge, other) == Resources::default() {
                 continue;
             }
@@ -206,7 +208,8 @@ impl<'a, A: Fn(usize, usize, &[usize]) -> bool> Packer<'a, A> {
         (!vms.is_empty()).then_some(Displacement { cost, host, vms })
     }
 
-    /// Applies a move that is known to fit. Returns false if it would exceed the budget.
+    /// Adds to the plan a move that is known to fit on host `to`. Returns false if the move would
+    /// exceed the budget of migrations or migrated memory.
     fn apply_move(&mut self, vm: usize, to: usize) -> bool {
         let VmRow { host: from, memory, .. } = self.vms[vm];
         if self.is_budget_spent() || memory > self.budget.memory {
@@ -258,7 +261,7 @@ impl<'a, A: Fn(usize, usize, &[usize]) -> bool> Packer<'a, A> {
         self.on[host].iter().copied().filter(move |&vm| may_give && self.vms[vm].movable)
     }
 
-    /// The dominant share of `charge` on `host`, in millionths.
+    /// The larger of the CPU and memory fractions of `host` that `charge` uses, in millionths.
     pub fn dominant_share(&self, charge: Resources, host: usize) -> u64 {
         let limit = self.hosts[host].limit;
         share(charge.cpu.0, limit.cpu.0).max(share(charge.memory.0, limit.memory.0))

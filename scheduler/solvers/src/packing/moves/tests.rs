@@ -78,8 +78,8 @@ fn one_vm_displaces_several() {
 
 #[test]
 fn vm_exchanges_recover_capacity_on_memory_bound_and_cpu_bound_hosts() {
-    // One memory-heavy VM and six low-memory VMs fill a host exactly. Only the last host has usable
-    // capacity.
+    // One memory-heavy VM and six low-memory VMs would fill a host exactly. Initially each host
+    // runs only one kind, so all hosts but the last are out of either memory or CPU.
     let (hosts, heavy, lean) = ([host(32, 96); 51], (8, 48), (4, 8));
     let fill = |at| match at {
         0..20 => vec![vm(at, heavy.0, heavy.1); 2],
@@ -130,7 +130,8 @@ proptest! {
     fn every_move_fits_and_is_allowed_in_plan_order(
         (hosts, vms, rules) in fleet(), moves in 0_u32..12, memory in 0_u64..60
     ) {
-        // In addition to the fixed rules, every fifth container VM is in one anti-affinity group.
+        // Besides the fixed table `rules` of allowed hosts, no two VMs whose index is a multiple of
+        // 5 may share a host.
         let allowed = |vm: usize, host: usize, at: &[usize]| {
             let lone = |vm: usize| vm.is_multiple_of(5);
         let apart = |other: usize| lone(vm) && lone(other) && other != vm;

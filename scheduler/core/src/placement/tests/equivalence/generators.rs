@@ -155,8 +155,8 @@ pub(super) fn rule() -> impl Strategy<Value = RuleSpec> {
     })
 }
 
-/// Generates mostly a few common specs, so that requests share classes in the placement index, and
-/// occasionally a rare spec.
+/// Generates mostly a few common specs, so that the placement index groups many requests as
+/// equivalent, and occasionally a rare spec.
 fn placement_spec() -> impl Strategy<Value = PlacementSpec> {
     let size = (1..4_u64, prop_oneof![Just(64_u64), Just(128), Just(512), Just(1024)]);
     let pin = prop::option::weighted(0.2, 100..104_u8);

@@ -1,4 +1,5 @@
-//! Tests of freshness confirmation on replicas that lag or are partitioned.
+//! Tests that a replica confirms that its fleet is up to date before it refuses a placement, in
+//! case it lags or is partitioned.
 
 use super::*;
 

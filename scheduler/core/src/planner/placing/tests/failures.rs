@@ -12,7 +12,7 @@ fn command_with_unknown_outcome_is_retried_and_reserved_once() {
     let (fleet, now) = (Arc::new(world.cell.fleet.clone()), world.now());
     world.workers[0].settle(lost.number, ReserveOutcome::Unknown, &fleet, now);
     world.turn(0);
-    // The first command is applied after all, following the retry.
+    // The original command, whose outcome was reported as unknown, reaches the log after the retry.
     world.log.push((0, lost));
     world.run();
     assert_eq!(world.hosts_of("one").len(), 1);
@@ -55,7 +55,8 @@ fn expired_job_reports_unknown_only_if_command_was_sent() {
     world.workers[0].submit(unsent, "unsent", world.ms, 0);
     world.turn(0);
     assert_eq!(world.answer("unsent"), Err(PlaceFailure::Full));
-    // The job is gone when the late result arrives, but its reservation exists.
+    // The first request already failed at its deadline, but its command is still applied and
+    // creates the reservation.
     world.run();
     assert_eq!(world.held(), 1);
 }
@@ -86,7 +87,8 @@ fn partly_reserved_invalid_request_reports_unknown_outcome() {
     world.run();
     assert_eq!(world.answer("torn"), Err(PlaceFailure::Unknown));
     assert_eq!(world.held(), 2);
-    // A gang is atomic, so its rejection is definite.
+    // A gang is reserved completely or not at all, so one invalid item gives `Rejected` and not
+    // `Unknown`.
     let gang = Some(GangId::from_bytes([1; 16]));
     let mut team = PlaceBatch { gang, ..world.new_request(2, small()) };
     team.items[1].endpoint = partly_invalid.items[0].endpoint;

@@ -11,7 +11,8 @@ fn ask() -> impl Strategy<Value = Ask> {
     (0..3_usize, 1..5_usize, 1..9_u64, any::<bool>(), prop::bool::weighted(0.2), any::<bool>())
 }
 
-/// The next step: a request, a worker's turn, a delivery, an unknown outcome or a release.
+/// One step of a random test: submit a request, run a worker, apply a command, report a command's
+/// outcome as unknown, or release a reservation.
 #[derive(Clone, Debug)]
 enum Step {
     Ask(Ask),

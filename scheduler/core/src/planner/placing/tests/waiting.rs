@@ -14,7 +14,8 @@ fn waiting_request_is_reserved_when_capacity_frees() {
     assert!(!world.is_answered("second"));
     assert!(world.workers[0].has_parked_attempts());
     let decided = world.counts().decided;
-    // These changes free no capacity, so they must not trigger a retry.
+    // The next two commands free no capacity, so they must not make the worker retry the waiting
+    // request.
     world.cell.apply(new_image(&["other:latest"], 100)).unwrap();
     world.cell.apply(CommandBody::SetMaintenance { host: host_id(1), maintenance: false }).unwrap();
     world.run();
