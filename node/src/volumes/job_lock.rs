@@ -19,7 +19,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 
-/// A held job lock.
+/// An acquired lock that excludes all other jobs, such as backups, from a volume.
 #[derive(Debug)]
 pub struct VolumeJobLock {
     /// The lock is held for as long as this file is open.
@@ -46,7 +46,8 @@ impl VolumeJobLock {
                 Err(Errno::WOULDBLOCK) => return Ok(None),
                 Err(error) => return Err(error.into()),
             }
-            // The previous holder may have deleted the file, so the path may name another file.
+            // The previous lock holder may have deleted the lock file after it was opened here, so
+            // check that the path still names the locked file.
             let current = match fs::metadata(&path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 current => current?,

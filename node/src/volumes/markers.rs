@@ -16,7 +16,8 @@ pub struct MoveRecord {
     pub to: DatastoreId,
 }
 
-/// Returns the datastore to which this directory's volume has been moved, if it has.
+/// Returns the datastore to which the volume in `directory` was moved, or `None` if it was not
+/// moved.
 pub fn moved_to(directory: &Path) -> io::Result<Option<DatastoreId>> {
     Ok(FORMAT.read::<MoveRecord>(&directory.join(MOVED_FILE))?.map(|moved| moved.to))
 }

@@ -25,7 +25,7 @@ use std::sync::Arc;
 
 const LEAVING_LINK: &str = "leaving";
 
-/// This host's copy of the volume.
+/// This host's copy of a volume that a live migration mirrors to another datastore.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MirrorCopy {
     pub disk: VolumeDisk,
@@ -34,7 +34,8 @@ pub struct MirrorCopy {
     to: DatastoreId,
 }
 
-/// A directory for a copy, locked against other jobs while this value exists.
+/// The directory that receives a migrating volume's data. Other jobs on the volume are locked out
+/// while this value exists.
 #[derive(Debug)]
 pub struct CopyDirectory {
     mirror: MirrorCopy,
@@ -69,8 +70,9 @@ pub fn has_left(directory: &Path, home: DatastoreId) -> io::Result<bool> {
 }
 
 impl MirrorCopy {
-    /// Marks the volume as leaving. Call this before sending any of its data. The marker is a
-    /// symlink, which needs no data block, so a volume can leave a full datastore.
+    /// Marks the source volume as moving to another datastore. Call this before sending any of the
+    /// volume's data. The marker is a symlink, which needs no data block, so a volume can leave a
+    /// full datastore.
     pub fn mark_leaving(&self) -> io::Result<()> {
         let directory = &self.disk.directory;
         super::remove_files(directory, |name| name == LEAVING_LINK)?;
@@ -78,8 +80,8 @@ impl MirrorCopy {
         sync_directory(directory)
     }
 
-    /// Creates an empty, locked directory for the copy. Fails if the directory already holds a
-    /// volume.
+    /// Creates and locks an empty directory to receive the migrating volume. Fails if the directory
+    /// already holds a volume.
     pub fn create_directory(self) -> io::Result<CopyDirectory> {
         let VolumeDisk { volume, directory, .. } = &self.disk;
         let refused = |why| io::Error::other(format!("{} {why}", directory.display()));
@@ -98,8 +100,8 @@ impl MirrorCopy {
 }
 
 impl CopyDirectory {
-    /// Deletes the copy of a migration that will not complete. The cell's own cleanup may miss this
-    /// copy, by running before the copy was created.
+    /// Deletes the volume copy of a migration that will not complete. The cleanup that the cell
+    /// orders is not enough, because it may have run before the copy was created.
     pub fn discard(self) -> io::Result<()> {
         delete(self.mirror.datastore.move_to_trash(&self.mirror.disk.directory)?)?;
         self.lock.end();

@@ -27,16 +27,16 @@ const RATE_BOUND_PERCENT: u64 = 2;
 /// The contents of a lease at one reading.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaseReading {
-    /// A counter that changes with each renewal.
+    /// A counter that changes each time the lease is renewed.
     pub counter: u64,
     pub lease_ms: Millis,
     /// The lease holder's own view of its connectivity.
     pub standing: HostConnectivity,
-    /// The fences that the host's keeper has fully applied.
+    /// The fences for which the lease holder's keeper has stopped all fenced runs.
     pub obeyed: Vec<FenceNumber>,
 }
 
-/// The evaluation state of one lease.
+/// Decides from successive readings whether a host's lease is being renewed or has expired.
 #[derive(Clone, Debug, Default)]
 pub struct LeaseJudge {
     last: Option<LastReading>,
@@ -69,8 +69,8 @@ impl LeaseJudge {
         fence: Option<FenceNumber>,
         reading: Option<LeaseReading>,
     ) {
-        // Whatever stalled this reading may also have stalled the keeper, so restart the lease
-        // period.
+        // A stall that delayed this read may also have kept the keeper from renewing the lease, so
+        // restart the wait for the lease to expire.
         let hung = ended_at.saturating_sub(started_at) > FRESH;
         let before = self.last.take().filter(|_| !hung);
         let before = before.and_then(|last| Some((last.started_at, last.lease?)));
@@ -82,7 +82,8 @@ impl LeaseJudge {
         self.last = Some(LastReading { started_at, fence, lease });
     }
 
-    /// Returns the observation to report at `now`, or `None` before the first reading.
+    /// Returns the lease's status at `now`, as reported to the leader, or `None` if the lease has
+    /// not been read yet.
     pub fn sighting(
         &self,
         host: HostId,

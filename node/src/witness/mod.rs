@@ -33,7 +33,8 @@ use tokio::sync::{mpsc, watch};
 
 /// Interval between readings of a lease.
 const PERIOD: Duration = Duration::from_millis(250);
-/// An unchanged observation of a lease is resent after this time, that is, at every fourth reading.
+/// Time after which an unchanged observation of a lease is sent to the leader again. This amounts
+/// to every fourth reading of the lease.
 const RESEND_INTERVAL: Millis = 900;
 /// Capacity of the queue of readings from the lease threads. A thread waits while the queue is
 /// full.
@@ -41,8 +42,8 @@ const RESULTS_QUEUE: usize = 256;
 
 type LeaseKey = (HostId, DatastoreId);
 
-/// Runs the witness for the session's lifetime. `report` sends the observations and returns whether
-/// they were queued.
+/// Runs the witness while the node's session with the leader lasts. `report` sends lease
+/// observations to the leader and returns whether they were queued.
 pub async fn run(
     mut contact: watch::Receiver<LeaderContact>,
     datastores: ReachedReader,
@@ -104,29 +105,29 @@ struct Witness {
     metrics: FencingMetrics,
 }
 
-/// One watched lease. The entry stays while its thread hangs, so a lease never gets a second
-/// thread.
+/// The state of one lease that the witness reads for the leader. The entry is kept while its reader
+/// thread hangs, so a lease never gets a second thread.
 struct FollowedLease {
     /// `None` once the leader has stopped watching this lease.
     watched: Option<WatchedLease>,
     since: Millis,
     judge: LeaseJudge,
-    /// The fence that is known to be on the datastore.
+    /// The number of the fence that the witness has written to the lease's datastore.
     written: Option<FenceNumber>,
     requests: Option<SyncSender<LeaseReadRequest>>,
     is_due: bool,
     is_busy: bool,
-    /// Error of the previous reading, kept to avoid logging it repeatedly.
+    /// Error from the previous read of the lease, kept to avoid logging the same error repeatedly.
     last_error: Option<String>,
 }
 
-/// A request to a lease's thread.
+/// A request to a reader thread to write the fence, if any, and then read the lease.
 struct LeaseReadRequest {
     datastore: Arc<Datastore>,
     fence: Option<Fence>,
 }
 
-/// The response of a lease's thread.
+/// The result that a reader thread returns after reading its lease.
 struct LeaseReadResult {
     key: LeaseKey,
     written: Option<FenceNumber>,
@@ -178,7 +179,7 @@ impl Witness {
         (lease.is_busy, lease.last_error) = (false, result.error);
     }
 
-    /// Starts the readings that are due.
+    /// Starts a read of each watched lease that is due and has no read in progress.
     fn read(&mut self, datastores: &ReachedReader) {
         self.leases.retain(|_, lease| lease.watched.is_some() || lease.is_busy);
         for (key, lease) in &mut self.leases {

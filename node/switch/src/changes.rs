@@ -11,8 +11,8 @@ use berth_wire::codec;
 use serde::Serialize;
 use std::collections::BTreeMap;
 
-/// Size limit of the entries in one message. A message may have 16 MiB, and a single entry is
-/// smaller than one command, which is 1 MiB.
+/// Maximum total size of the network state entries in one message to the switch. The message limit
+/// is 16 MiB, and a single entry is smaller than a scheduler command, which has at most 4 MiB.
 const BATCH_BYTES: usize = 4 << 20;
 
 impl NetworkState {
@@ -57,8 +57,8 @@ impl NetworkState {
         batches.add_removed(&old.hosts, &new.hosts, |change| &mut change.directory.hosts);
         batches
             .add_removed(&old.addresses, &new.addresses, |change| &mut change.directory.addresses);
-        // Networks go before their members, because they define the restrictions that apply to the
-        // members.
+        // Send networks before their member NICs, so that a network's restrictions are in force
+        // when a member is added.
         for (id, network) in new_in(&old.networks, &new.networks) {
             let entry = (*id, Some(Box::new(network.clone())));
             batches.add(entry, |change| &mut change.directory.networks);
@@ -75,8 +75,8 @@ impl NetworkState {
         batches.done
     }
 
-    /// Creates a change without entries. It has only the small fields that every message carries in
-    /// full.
+    /// Creates a network state change without entries. It has only the small fields that every
+    /// change message carries in full.
     fn empty_change(&self, since: Generation) -> NetworkStateChange {
         NetworkStateChange {
             since,
@@ -156,7 +156,7 @@ mod tests {
     use std::net::Ipv4Addr;
     use std::sync::Arc;
 
-    /// Random entries of one kind: each key maps to one of two values.
+    /// Random contents for one map of the network state. Each key maps to one of two values.
     type Entries = BTreeMap<u8, u8>;
 
     fn entries() -> impl Strategy<Value = Entries> {
@@ -226,7 +226,8 @@ mod tests {
         let changes = state.split_changes(&Configuration::default(), 500);
         assert!(changes.len() > 10, "{}", changes.len());
         for change in changes {
-            // Allow for the fields that every message carries, and for the list lengths.
+            // The bound exceeds the 500-byte limit on entries, to allow for the list lengths and
+            // the fields that every message carries.
             assert!(codec::encode(&change).len() < 600);
         }
     }

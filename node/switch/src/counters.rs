@@ -20,7 +20,7 @@ impl Counters {
         Counters { frames: zeroed(&SWITCH_WAYS), dropped: zeroed(&SWITCH_LOSSES) }
     }
 
-    /// Counts a forwarded frame. `way` is one of [`SWITCH_WAYS`].
+    /// Counts a forwarded frame. `way` is the kind of destination, one of [`SWITCH_WAYS`].
     pub fn passed(&self, way: &str) {
         add_one(&self.frames, way);
     }
@@ -29,7 +29,8 @@ impl Counters {
         add_one(&self.dropped, reason.name());
     }
 
-    /// Returns the forwarded frames by [`SWITCH_WAYS`] and the dropped frames by [`SWITCH_LOSSES`].
+    /// Returns the counts of forwarded frames by destination ([`SWITCH_WAYS`]) and of dropped
+    /// frames by reason ([`SWITCH_LOSSES`]).
     pub fn read(&self) -> [BTreeMap<String, u64>; 2] {
         [&self.frames, &self.dropped].map(|counts| {
             let read = |(label, count): (&&str, &AtomicU64)| {

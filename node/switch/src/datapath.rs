@@ -35,7 +35,7 @@ pub struct Datapath {
     /// Broadcast rate limiters, by NIC socket id.
     broadcast_limits: Mutex<BTreeMap<String, BroadcastAllowance>>,
     packet_filter: Mutex<PacketFilter>,
-    /// The origin of the packet filter's clock.
+    /// The instant from which the packet filter's timestamps are measured.
     started_at: Instant,
     tunnel: Option<Arc<Tunnel>>,
     /// Weak, because the gateway and the uplinks hold strong references to the datapath.
@@ -46,7 +46,8 @@ pub struct Datapath {
     pub connections: AtomicU64,
     /// Number of published ports that this host cannot listen on. Updated by the gateway.
     pub ports_unserved: AtomicU64,
-    /// Number of networks that the kernel forwards. Updated by the kernel driver.
+    /// Number of networks whose frames the kernel forwards without the switch process. Updated by
+    /// the kernel driver.
     pub kernel_networks: AtomicU64,
     /// The number of DHCP leases on external networks, as counted by [`Uplinks`].
     pub leases: AtomicU64,
@@ -99,8 +100,8 @@ impl Datapath {
         }
     }
 
-    /// Creates a datapath without VMs, for gateway tests. The returned channel receives all packets
-    /// sent to guests and to gateways of other hosts.
+    /// Creates a datapath without VMs, for gateway tests. The returned channel receives every
+    /// packet that the gateway sends to a guest or to another host's gateway.
     #[cfg(test)]
     pub fn test_sink(
         fabric: Fabric,
@@ -133,7 +134,8 @@ impl Datapath {
         Arc::clone(&self.fabric.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Replaces the fabric, effective from the next frame, and updates the drivers.
+    /// Replaces the forwarding rules with `fabric`, effective from the next frame, and updates the
+    /// drivers.
     pub fn follow(&self, fabric: Fabric) {
         *self.fabric.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(fabric);
         self.sync_drivers();
@@ -148,7 +150,7 @@ impl Datapath {
         self.drivers().for_each(|driver| driver.follow(&fabric));
     }
 
-    /// Waits until the drivers have applied the state, for at most a second.
+    /// Waits up to a second for each driver to finish applying the current network state.
     pub async fn applied(&self) {
         for mut progress in self.drivers().filter_map(|driver| driver.progress()) {
             let _late =
@@ -205,14 +207,15 @@ impl Datapath {
         }
     }
 
-    /// Sends a frame from the local gateway to another host. That host passes flow notices to
-    /// [`Gateway::receive_notice`].
+    /// Sends a frame from the local gateway to another host. If the frame announces a migrated
+    /// guest's open connections, that host passes it to [`Gateway::receive_notice`].
     pub fn to_host(&self, host: &SwitchAddress, network: NetworkId, frame: Vec<u8>) {
         let accepted = AcceptedFrame { network, frame, routes: vec![FrameRoute::Host(*host)] };
         self.dispatch(&self.fabric(), None, accepted);
     }
 
-    /// See [`Driver::is_in_user_space`].
+    /// Returns whether the gateway handles this VM's connections in user space. See
+    /// [`Driver::is_in_user_space`].
     pub fn is_in_user_space(&self, socket_id: &str) -> bool {
         self.driver_of(socket_id).is_some_and(|driver| driver.is_in_user_space())
     }
@@ -286,8 +289,9 @@ impl Datapath {
         self.counters.dropped(reason);
     }
 
-    /// Removes the routes to NICs that the kernel connects to the external network, because the
-    /// kernel already delivers the frame to them. Returns whether any route was removed.
+    /// Removes from a frame's `routes` the NICs that the kernel connects directly to the external
+    /// network, because they have already received the frame. Returns whether any route was
+    /// removed.
     fn remove_kernel_routes(
         &self,
         routes: &mut Vec<FrameRoute>,

@@ -62,7 +62,8 @@ impl DhcpLeases {
             Ok(leased) => leased,
             Err(TryRecvError::Closed) => None,
         };
-        // Forget the result, so that another request starts a new DHCP exchange.
+        // Remove the finished DHCP request, so that the node's next request for this NIC starts a
+        // new exchange.
         self.pending.remove(&key);
         match leased {
             Some((address, lease)) => FromSwitch::Leased { address, lease },
@@ -84,7 +85,8 @@ impl DhcpLeases {
         let (sender, answer) = oneshot::channel();
         let uplinks = Arc::clone(&self.uplinks);
         let task = Task::spawn(async move {
-            // The receiver is dropped if the VM was removed.
+            // Ignore a send error: it means that the VM was removed and no longer needs the DHCP
+            // lease.
             let _ = sender.send(uplinks.lease(&uplink, mac, wanted).await);
         });
         Some(DhcpLeaseRequest { network: nic.network, answer, _task: task })

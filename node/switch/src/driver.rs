@@ -23,16 +23,17 @@ pub const FRAME_MAX: usize = 4096;
 /// list passed to [`super::datapath::Datapath::set_drivers`].
 pub trait Driver: Send + Sync {
     /// Makes the driver serve exactly the NIC sockets that the network state assigns to it. Called
-    /// every second, so failures are retried.
+    /// every second, so a socket whose setup failed is retried.
     fn follow(&self, fabric: &Arc<Fabric>);
 
-    /// If the driver applies the state in the background, returns a flag that turns true when the
-    /// update has finished or failed.
+    /// If the driver applies a new network state in the background, returns a flag that turns true
+    /// when that update has finished or failed.
     fn progress(&self) -> Option<watch::Receiver<bool>> {
         None
     }
 
-    /// Whether the gateway also handles the connections of this driver's VMs in user space.
+    /// Whether the gateway must handle the TCP connections of this driver's VMs in user space
+    /// instead of with the kernel's TCP stack.
     fn is_in_user_space(&self) -> bool {
         false
     }
@@ -40,7 +41,8 @@ pub trait Driver: Send + Sync {
     /// Whether this driver serves the VM with this NIC socket id.
     fn serves(&self, socket_id: &str) -> bool;
 
-    /// Sends a frame to a VM. The frame must already be tagged for the target NIC. Never blocks.
+    /// Sends a frame to a VM. The frame must already carry the VLAN tag that selects the VM's
+    /// target NIC. Never blocks.
     fn deliver(&self, socket_id: &str, frame: Vec<u8>) -> Result<(), DropReason>;
 
     /// Whether frames from NIC `slot` of the VM `from` reach `route` without passing through the

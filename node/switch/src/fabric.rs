@@ -30,7 +30,7 @@ pub struct Fabric {
     state: Arc<NetworkState>,
     own: Option<SwitchAddress>,
     ports: BTreeMap<(NetworkId, Ipv4Addr), FabricPort>,
-    /// The IP address for each network and MAC.
+    /// The IPv4 address of each NIC, keyed by the NIC's network and MAC.
     addresses: BTreeMap<(NetworkId, [u8; 6]), Ipv4Addr>,
     /// The broadcast destinations of each network: local NICs and other hosts.
     members: BTreeMap<NetworkId, BTreeSet<FrameRoute>>,
@@ -38,18 +38,19 @@ pub struct Fabric {
     external_nics: BTreeMap<String, BTreeMap<[u8; 6], (NetworkId, FrameRoute)>>,
     /// The policies of local NICs, by NIC socket and slot.
     policies: BTreeMap<String, BTreeMap<u8, NicPolicy>>,
-    /// NIC socket ids for [`Fabric::find_vm`], by home network number, slot and MAC. `None` if two
-    /// VMs have the same key.
+    /// Lookup table for [`Fabric::find_vm`]. Maps the number of a VM's first network, and the slot
+    /// and MAC of one of its NICs, to the VM's NIC socket id. The value is `None` if two VMs have
+    /// the same key.
     vms_by_nic: BTreeMap<(u32, u8, [u8; 6]), Option<String>>,
 }
 
-/// One attachment point on the fabric.
+/// The route to one local or remote NIC, and that NIC's MAC.
 struct FabricPort {
     route: FrameRoute,
     mac: [u8; 6],
 }
 
-/// A frame that may be forwarded.
+/// A frame that passed the source and destination checks, with the routes on which to forward it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AcceptedFrame {
     pub network: NetworkId,
@@ -77,9 +78,9 @@ pub enum FrameRoute {
 /// The reason a frame is dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DropReason {
-    /// The NIC socket is not in the network state.
+    /// The VM's NIC socket is not listed in the network state.
     Unplugged,
-    /// No NIC on the socket has the frame's tag.
+    /// The frame's VLAN tag selects none of the sending VM's NICs.
     Tag,
     Malformed,
     /// The source MAC does not belong to the sender.
@@ -88,8 +89,8 @@ pub enum DropReason {
     Address,
     /// The frame has no reachable receiver.
     Receiver,
-    /// The NIC socket exceeded its broadcast rate. Reported by [`super::datapath::Datapath`], which
-    /// has a clock.
+    /// The sending VM exceeded its broadcast rate limit. Reported by [`super::datapath::Datapath`],
+    /// which has a clock.
     TooMany,
     /// The trust level of the sending or receiving NIC forbids the frame.
     Trust,
@@ -106,15 +107,16 @@ impl Fabric {
     pub fn new(state: Arc<NetworkState>, own: Option<SwitchAddress>) -> Fabric {
         let mut ports = BTreeMap::new();
         let mut members: BTreeMap<NetworkId, BTreeSet<FrameRoute>> = BTreeMap::new();
-        // Use only the directory's entries for other hosts. A VM on this host either has a NIC
-        // socket here or has not arrived yet.
+        // Take only VMs on other hosts from the cell's network directory. A VM that the directory
+        // places on this host is either added below from its NIC socket, or has not arrived yet.
         let elsewhere = |at: &SwitchAddress| Some(*at) != own;
         for target in state.directory.ports.values().filter(|target| elsewhere(&target.at)) {
             let port = FabricPort { route: FrameRoute::Host(target.at), mac: target.mac };
             ports.insert((target.network, target.address), port);
         }
         let known = &state.directory.networks;
-        // Neighbours on external networks are reached through the uplink, not through their hosts.
+        // Remote containers on external networks are reached through the uplink, not through the
+        // tunnel to their hosts.
         let is_overlay =
             |id: &NetworkId| known.get(id).is_none_or(|network| network.outer.is_none());
         let neighbours = state.directory.neighbours.iter();
@@ -168,8 +170,9 @@ impl Fabric {
         self.own.as_ref() == Some(at)
     }
 
-    /// Returns the peer hosts: all other hosts in the cluster, because every host serves every
-    /// published port, and all hosts that share a network with this host.
+    /// Returns the hosts that this switch exchanges frames with: all other hosts in the cluster,
+    /// because every host serves every published port, and all hosts that share a network with this
+    /// host.
     pub fn hosts(&self) -> BTreeSet<SwitchAddress> {
         let directory = &self.state.directory;
         let neighbours = directory.neighbours.values().map(|neighbour| neighbour.at);
@@ -282,7 +285,8 @@ impl Fabric {
         }
         let header =
             EthernetFrame::new_checked(frame.as_slice()).map_err(|_| DropReason::Malformed)?;
-        // A packet that a gateway forwards keeps its original source address.
+        // Extract the source IP address for the spoofing check. Packets from another host's gateway
+        // are exempt, because they keep the address of their original sender.
         let source = match header.ethertype() {
             EthernetProtocol::Ipv4 => Some(frames::source(header.payload())?),
             EthernetProtocol::Ipv6 if header.src_addr().0 == GATEWAY_MAC => None,
@@ -344,8 +348,9 @@ impl Fabric {
         accepted_frame(network.ok_or(DropReason::Receiver)?, frame, routes)
     }
 
-    /// Parses the frame as a notice from another host's gateway about a network with known
-    /// members. `None` for any other frame.
+    /// Parses a control message with EtherType `kind` from another host's gateway, and returns its
+    /// network and payload. Returns `None` for any other frame, or if this switch knows no member
+    /// of the network.
     pub fn parse_notice<'a>(
         &self,
         kind: u16,
@@ -370,14 +375,14 @@ impl Fabric {
         neighbours::source6(network, packet)
     }
 
-    /// Returns the NIC socket id of the VM that has home network `number` and a NIC with this slot
-    /// and MAC.
+    /// Returns the NIC socket id of the VM whose first network ([`Fabric::home`]) has this
+    /// `number`, and that has a NIC with this slot and MAC.
     pub fn find_vm(&self, number: u32, slot: u8, mac: [u8; 6]) -> Option<&str> {
         self.vms_by_nic.get(&(number, slot, mac))?.as_deref()
     }
 
-    /// Returns a VM's home network: the network of the NIC in its lowest slot. VMs of different
-    /// tenants therefore never share a home network.
+    /// Returns a VM's home network: the network of the NIC in its lowest slot. Tenants do not share
+    /// networks, so VMs of different tenants never have the same home network.
     pub fn home<'a>(&'a self, nic_socket: &'a NicSocketSpec) -> Option<&'a Network> {
         home(&self.state, nic_socket)
     }
@@ -388,8 +393,9 @@ impl Fabric {
         network_of(&self.state, nic)
     }
 
-    /// The route to `to`, and its MAC. Local NICs take precedence, even if they are not in the
-    /// directory yet. Neighbours come next, then the targets of published ports.
+    /// Returns the route and MAC for the IP address `to`. Local NICs take precedence, even if the
+    /// cell's network directory does not list them yet. Remote members of the network come next,
+    /// then remote containers behind published ports.
     pub fn route_to(&self, network: NetworkId, to: Ipv4Addr) -> Option<(FrameRoute, [u8; 6])> {
         self.ports.get(&(network, to)).map(|port| (port.route.clone(), port.mac))
     }

@@ -238,10 +238,11 @@ struct Switch {
     tunnel: Option<Arc<Tunnel>>,
     datapath: Arc<Datapath>,
     gateway: Arc<Gateway>,
-    /// Owns the uplinks, which the datapath uses for as long as this value lives.
+    /// Obtains DHCP leases. Also owns the uplinks to external networks, so the datapath can use
+    /// them only while this field lives.
     dhcp_leases: DhcpLeases,
     info: SwitchInfo,
-    /// The reason why the kernel driver is unavailable. It is logged and cleared once a VM needs
+    /// The error from opening the kernel driver. It is logged and cleared when a VM first needs
     /// that driver.
     kernel_error: Option<io::Error>,
 }
@@ -312,8 +313,8 @@ impl Switch {
         let answer = match message {
             ToSwitch::Tell => return self.state_messages(),
             ToSwitch::Count => {
-                // The node polls the counters periodically, so use each poll to retry failed
-                // connections.
+                // The node polls the counters periodically, so use each poll to retry the VMs' NIC
+                // sockets that the drivers failed to set up.
                 self.datapath.sync_drivers();
                 self.count()
             }
@@ -347,8 +348,9 @@ impl Switch {
     }
 }
 
-/// Opens the drivers, starting with the kernel driver, which serves VMs that have taps. If that
-/// driver is unavailable, also returns the reason. This is harmless as long as no VM has a tap.
+/// Opens the drivers, starting with the kernel driver, which serves VMs that have tap devices. If
+/// the kernel driver is unavailable, also returns its error, which matters only once a VM has a
+/// tap.
 fn drivers(
     options: &Options,
     datapath: &Arc<Datapath>,
@@ -392,8 +394,8 @@ async fn answer(
     };
     let Some(link) = link else { return Ok(()) };
     let parts = switch.answer(message);
-    // Respond only after the state is applied. The node then starts the container, whose first
-    // frame must not be lost.
+    // Respond to the node only after the drivers have applied the new network state. The node then
+    // starts the container, whose first frame must not be lost.
     switch.datapath.applied().await;
     for part in parts {
         link.send(&part).await?;

@@ -52,7 +52,7 @@ struct SwitchClient {
     desired: watch::Receiver<Option<Arc<NetworkState>>>,
     status: watch::Sender<SwitchStatus>,
     lease_requests: mpsc::UnboundedReceiver<LeaseRequest>,
-    /// Lease requests that are not yet answered.
+    /// Requests for DHCP leases that the switch has not granted yet.
     pending_leases: Vec<LeaseRequest>,
     metrics: NodeMetrics,
     /// The last logged connection error, kept to avoid logging it repeatedly.
@@ -94,7 +94,7 @@ pub async fn run_switch_client(
 }
 
 impl SwitchClient {
-    /// Drops cancelled lease requests, which would otherwise pile up while the switch is down.
+    /// Drops cancelled DHCP lease requests, which would otherwise pile up while the switch is down.
     fn drop_abandoned_requests(&mut self) {
         while let Ok(request) = self.lease_requests.try_recv() {
             self.pending_leases.push(request);
@@ -135,8 +135,8 @@ impl SwitchClient {
         }
     }
 
-    /// Sends the differences from the switch's current state, in chunks. Returns `None` if the
-    /// switch rejects a chunk.
+    /// Sends the switch the differences between its current and the desired network state, in
+    /// several messages if needed. Returns `None` if the switch rejects one.
     async fn sync_state(
         &self,
         link: &mut ControlLink,
@@ -188,7 +188,7 @@ impl SwitchClient {
         Ok(Configuration { generation, state })
     }
 
-    /// Polls the switch for the leases that callers are waiting for.
+    /// Polls the switch for the DHCP leases that callers are waiting for.
     async fn poll_leases(&mut self, link: &mut ControlLink) -> Result<(), ControlError> {
         self.pending_leases.retain(|pending| !pending.answer.is_closed());
         let mut at = 0;
@@ -196,7 +196,8 @@ impl SwitchClient {
             let request = ToSwitch::Lease { word: word.clone(), slot: *slot };
             match link.ask(&request).await? {
                 FromSwitch::Leased { address, lease } => {
-                    // The caller may have just cancelled the request.
+                    // Ignore a send error: the caller may have just cancelled its DHCP lease
+                    // request.
                     let _ = self.pending_leases.swap_remove(at).answer.send((address, lease));
                 }
                 FromSwitch::Refused { .. }
@@ -227,7 +228,8 @@ impl SwitchClient {
             FromSwitch::Reached(introduction) => {
                 self.status.send_modify(|status| status.introduction = Some(introduction));
             }
-            // Unsolicited responses are ignored.
+            // Ignore state chunks and DHCP leases here, because they are expected only in response
+            // to specific requests.
             FromSwitch::Told(_) | FromSwitch::Leased { .. } => {}
         }
     }

@@ -36,7 +36,8 @@ fn state() -> NetworkState {
             gateway: GATEWAY,
             range: SUBNET,
             reserved: BTreeMap::new(),
-            // An internal network never forwards DNS queries upstream.
+            // Make the network internal, so that fuzzed DNS queries are never forwarded to a real
+            // name server.
             internal: true,
             mtu: MTU,
             planned: false,

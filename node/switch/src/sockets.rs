@@ -29,18 +29,19 @@ use tokio::net::UnixDatagram;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-/// Length of each VM's outgoing frame queue. The kernel queues only a few datagrams, fewer than a
-/// TCP burst.
+/// Capacity of the queue of frames to each VM. The kernel itself queues only a few datagrams, fewer
+/// than a TCP burst.
 const QUEUE_MAX: usize = 1024;
-/// How long a TCP segment waits for the rest of its burst.
+/// How long a TCP segment for a VM is delayed, so that the following segments of its burst can be
+/// merged with it.
 const BURST_TIMEOUT: Duration = Duration::from_millis(1);
 
 /// The driver that uses datagram sockets.
 pub struct SocketDriver {
     /// The directory that contains the sockets.
     directory: PathBuf,
-    /// A descriptor of `directory`. Socket paths are limited to 107 bytes, and paths through
-    /// `/proc/self/fd` are short.
+    /// A file descriptor of `directory`, used to address its sockets through `/proc/self/fd`. Their
+    /// full paths could exceed the 107-byte limit of a socket address.
     directory_fd: OnceLock<OwnedFd>,
     /// Weak, because the datapath owns this driver.
     datapath: Weak<Datapath>,
@@ -161,8 +162,9 @@ async fn read(socket: &UnixDatagram, socket_id: &str, peer: &Path, datapath: &We
             Ok((length, sender))
                 if sender.as_pathname().is_some_and(|path| path.ends_with(&vm_socket)) =>
             {
-                // Connect to the VM's socket. Between unconnected sockets, the kernel queues only a
-                // few datagrams and reports a full queue as writable, so both senders would spin.
+                // Connect to the VM's socket. Between unconnected datagram sockets, the kernel
+                // queues only a few datagrams and reports the socket as writable even when the
+                // queue is full, so the switch and QEMU would both busy-loop when sending.
                 is_connected = is_connected || socket.connect(peer).is_ok();
                 let frame = &buffer[..length];
                 let slot = slot(frame);
@@ -183,7 +185,8 @@ async fn read(socket: &UnixDatagram, socket_id: &str, peer: &Path, datapath: &We
                     frames = 0;
                     tokio::task::yield_now().await;
                 }
-                // While the rate limiter waits, the guest's kernel buffers outgoing frames.
+                // Enforce the NIC's rate limit by pausing the reads. No frame is lost, because the
+                // guest's kernel buffers outgoing frames meanwhile.
                 wait(buckets.pause(slot, rate, length, started.elapsed())).await;
             }
             Ok(_) => datapath.count_drop(DropReason::Unplugged),
@@ -244,7 +247,8 @@ async fn write(
     }
 }
 
-/// Appends the following segments to `merged`. Returns the first frame that cannot be appended.
+/// Appends the TCP segments that arrive next on `frames` to `merged`. Returns the first frame that
+/// cannot be appended.
 async fn coalesce(merged: &mut Coalesced, frames: &mut mpsc::Receiver<Vec<u8>>) -> Option<Vec<u8>> {
     let deadline = Instant::now() + BURST_TIMEOUT;
     loop {

@@ -20,8 +20,8 @@ pub struct NetworkState {
     pub closed: BTreeSet<IpAddr>,
     /// Whether guests may open outbound connections, from the node's `guest_egress` setting.
     pub way_out: bool,
-    /// Ports on which the node listens. They are never published, so that they are free when the
-    /// node restarts.
+    /// Ports on which the node listens. The switch never serves a published port on them, so that
+    /// they are still free when the node restarts.
     pub own_ports: BTreeSet<u16>,
     /// Subnets that guests may not reach.
     pub closed_subnets: BTreeSet<Subnet>,
@@ -34,8 +34,8 @@ pub struct NicSocketSpec {
     pub nics: Vec<Nic>,
     /// Upstream DNS servers for external names. If empty, the host's resolvers are used.
     pub dns: Vec<IpAddr>,
-    /// The container's published ports. They are needed for trust levels and for addresses on
-    /// container networks.
+    /// The container's published ports. The switch uses them to enforce trust levels, and to serve
+    /// ports on the container's own address in an external network.
     pub ports: Vec<PublishedPort>,
 }
 
@@ -54,7 +54,8 @@ pub struct NetworkStateChange {
     /// Changed NIC sockets by socket id, with `None` for a removed socket.
     pub cables: Vec<(String, Option<NicSocketSpec>)>,
     pub directory: DirectoryUpdate,
-    /// This field and the following fields are small, so every change carries them in full.
+    /// Addresses that guests may not reach. This and the following fields are small, so every
+    /// change carries them in full.
     pub closed: BTreeSet<IpAddr>,
     /// Whether guests may open outbound connections, from the node's `guest_egress` setting.
     pub way_out: bool,
@@ -112,8 +113,8 @@ pub struct SwitchInfo {
     pub vxlan: Option<SocketAddr>,
     /// Ports that the switch never publishes, in addition to [`NetworkState::own_ports`].
     pub own_ports: BTreeSet<u16>,
-    /// Path of the network namespace in which the switch serves published ports, if that is not its
-    /// own namespace. Addresses in that namespace also count as the host's.
+    /// Path of the network namespace in which the switch serves published ports, or `None` for the
+    /// switch's own namespace. The addresses of that namespace also count as this host's addresses.
     pub publish_namespace: Option<PathBuf>,
 }
 

@@ -17,8 +17,8 @@ const FILE: &str = "network";
 const FORMAT: Format = Format(0x4e03);
 /// File format version. A version 1 file has no networks and is read as an empty state.
 const VERSION: u16 = 2;
-/// Minimum interval between writes. A state can be megabytes, and changes with every container in
-/// the cluster.
+/// Minimum interval between writes of the state file. The network state can be megabytes, and
+/// changes whenever any container in the cluster does.
 const PERIOD: Duration = Duration::from_secs(1);
 
 /// The current state and its file.
@@ -78,8 +78,8 @@ impl SwitchStateFile {
                     tracing::warn!(%error,
                         "cannot save the switch state; a restart would lose the latest changes");
                 }
-                // The delay ends early when the sender is dropped, so that the last changes are
-                // written immediately.
+                // Wait before the next write. The wait ends early when the `SwitchStateFile` is
+                // dropped, so that the last changes are written immediately.
                 let mut closed = current.clone();
                 drop(tokio::time::timeout(PERIOD, closed.wait_for(|_| false)).await);
             }

@@ -393,7 +393,8 @@ fn uplink_needs_exactly_one_valid_bridge_or_tap() {
 #[test]
 fn version_1_state_file_loads_as_empty_state() {
     let directory = tempfile::tempdir().unwrap();
-    // Generation 3, and a state without fields.
+    // The payload of a version 1 file is only the generation (3), because that version's network
+    // state has no fields.
     let sealed = envelope::seal(Format(0x4e03), 1, &[3]);
     std::fs::write(directory.path().join("network"), sealed).unwrap();
     let state_file = SwitchStateFile::load(directory.path()).unwrap();

@@ -60,7 +60,8 @@ impl DnsCache {
             self.answers.retain(|_, cached| cached.expires_at > now);
         }
         if self.answers.len() >= ANSWERS_MAX {
-            // Clearing the cache is cheaper than LRU tracking, and the servers can answer again.
+            // Clearing the full cache is cheaper than LRU tracking, and the responses can be
+            // fetched from the name servers again.
             self.answers.clear();
         }
         let expires_at = now + Duration::from_secs(ttl.into());

@@ -16,7 +16,7 @@ pub struct NameIndex {
     egress_policy: OnceLock<EgressPolicy>,
 }
 
-/// The index of one network.
+/// The index of container names on one network.
 #[derive(Default)]
 struct NetworkMembers {
     by_name: BTreeMap<String, Vec<Ipv4Addr>>,
@@ -58,7 +58,8 @@ impl NetworkMembers {
             members.by_container.entry(neighbour.container).or_default().push(address);
             for name in &neighbour.names {
                 let named = members.by_name.entry(name.clone()).or_default();
-                // A container may list the same name twice.
+                // A container may list the same name twice, but its address must appear only once
+                // under that name.
                 if named.last() != Some(&address) {
                     named.push(address);
                 }

@@ -38,9 +38,10 @@ const DATAGRAM_MAX: u16 = 1232;
 
 pub struct DnsServer {
     forwarder: DnsForwarder,
-    /// Name index of the network state that the latest query used.
+    /// Cached index of container names, built from the network state at the time of the latest DNS
+    /// query.
     index: Mutex<Option<Arc<NameIndex>>>,
-    /// Round-robin counter that selects the first address of a response.
+    /// Round-robin counter that selects which address comes first when a name resolves to several.
     rotation: AtomicUsize,
 }
 
@@ -98,7 +99,8 @@ impl DnsServer {
         Arc::clone(last.insert(index))
     }
 
-    /// Answers a question about a neighbouring container. Returns `None` for any other question.
+    /// Answers a DNS query about a container that shares a network with the querying container.
+    /// Returns `None` for any other query.
     fn neighbours(
         &self,
         index: &NameIndex,
@@ -123,7 +125,8 @@ impl DnsServer {
             return None;
         }
         let wants = |kind| [kind, RecordType::ANY].contains(&question.query_type);
-        // Resolvers query A and AAAA together, so only A queries advance the rotation.
+        // Resolvers send A and AAAA queries in pairs, so advance the round-robin counter only for A
+        // queries, once per lookup.
         let rotation =
             self.rotation.fetch_add(usize::from(wants(RecordType::A)), Ordering::Relaxed);
         let first = rotation % addresses.len();

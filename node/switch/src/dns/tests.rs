@@ -394,7 +394,8 @@ async fn unresponsive_name_server_is_skipped() {
 async fn truncated_response_is_retried_over_tcp() {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     let (server, dns, _resolv_conf, listener) = loop {
-        // Another test may be using the same port number for TCP.
+        // Retry until the mock server's UDP port number is also free for TCP, where another test
+        // may be using it.
         let (server, dns, file) =
             server_with_upstream("127.0.0.1", berth_node_base::testing::DEADLINE).await;
         if let Ok(listener) = tokio::net::TcpListener::bind(server.local_addr().unwrap()).await {

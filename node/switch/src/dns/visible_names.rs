@@ -1,5 +1,5 @@
-//! The neighbour names that a container VM may resolve, taken from the directory. Pure, except for
-//! reading the host's addresses.
+//! The container names that a container VM may resolve on its networks, taken from the network
+//! state. Pure, except for reading the host's addresses.
 
 use super::index::NameIndex;
 use crate::gateway::{AddressClass, is_own};
@@ -86,7 +86,8 @@ fn addresses(found: Vec<Ipv4Addr>, on: Option<&Network>) -> impl Iterator<Item =
 /// servers directly. Servers that guests may not reach are excluded.
 pub fn servers(index: &NameIndex, nic_socket: &NicSocketSpec) -> Option<Vec<IpAddr>> {
     let state = &index.state;
-    // A forwarded query could leak data to the name server of its zone.
+    // Do not forward DNS queries for a container without outside access: it could leak data to an
+    // outside name server through the queried name.
     let has_egress = |nic: &Nic| {
         network(state, nic).is_some_and(|on| !on.internal && on.trust_of(nic).allows_outbound())
     };

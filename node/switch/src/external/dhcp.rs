@@ -22,8 +22,8 @@ use std::net::Ipv4Addr;
 const BROADCAST_MAC: [u8; 6] = [0xff; 6];
 /// Minimum DHCP message size. Some servers and relays drop shorter messages.
 const MESSAGE_MIN: usize = 300;
-/// DHCP options to request: the subnet mask, which some servers need to see requested, and the
-/// lease time.
+/// DHCP options to request: the subnet mask, because some servers expect every client to request
+/// it, and the lease time.
 const REQUESTED_OPTIONS: [u8; 2] = [1, 51];
 
 /// One attempt to obtain a lease.
@@ -44,7 +44,7 @@ struct Offer {
 /// The effect of a server's reply on an exchange.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DhcpExchangeEvent {
-    /// An offer was accepted, so the next message to send is a Request.
+    /// The client accepted a server's DHCP Offer, so the next message to send is a Request.
     Offered,
     Leased(Ipv4Addr, GuestLease),
 }
@@ -65,7 +65,8 @@ impl DhcpExchange {
             },
             transaction_id: self.transaction_id,
             secs: 0,
-            // Switches with anti-spoofing checks require this to match the frame's source MAC.
+            // Network switches with anti-spoofing checks require this address to match the frame's
+            // source MAC.
             client_hardware_address: EthernetAddress(self.mac),
             client_ip: Ipv4Addr::UNSPECIFIED,
             your_ip: Ipv4Addr::UNSPECIFIED,
@@ -73,10 +74,12 @@ impl DhcpExchange {
             router: None,
             subnet_mask: None,
             relay_agent_ip: Ipv4Addr::UNSPECIFIED,
-            // A unicast reply might be delivered to the VM, which is not listening yet.
+            // Ask the server to broadcast its reply. A unicast reply might be delivered to the VM,
+            // which is not listening yet, instead of to this DHCP client.
             broadcast: true,
             requested_ip: offer.map(|offer| offer.address).or(self.wanted),
-            // Must match the identifier in the guest's renewals, because servers key leases by it.
+            // Must match the client identifier that the guest later sends to renew the lease,
+            // because DHCP servers key leases by that identifier.
             client_identifier: Some(EthernetAddress(self.mac)),
             server_identifier: offer.map(|offer| offer.server),
             parameter_request_list: Some(&REQUESTED_OPTIONS),
@@ -117,8 +120,8 @@ impl DhcpExchange {
             return None;
         }
         if repr.message_type == DhcpMessageType::Nak {
-            // Restart at the next retransmission, so that a server that always refuses does not
-            // cause a busy loop.
+            // The server refused the Request. Send a new Discover only when the retransmission
+            // timer fires, so that a server that always refuses does not cause a busy loop.
             (self.wanted, self.offer) = (None, None);
             return None;
         }

@@ -32,10 +32,11 @@ use tokio::sync::broadcast;
 
 /// Read buffer size. A longer frame is truncated, and then dropped by the length check.
 const FRAME_MAX: usize = 4096;
-/// Interval between attempts to open a tap, and between updates of the lease count.
+/// Interval between attempts to open an uplink's tap device, and between updates of the count of
+/// DHCP leases.
 const PERIOD: Duration = Duration::from_secs(1);
-/// Timeout for obtaining a DHCP lease. A server may probe an address for a while before offering
-/// it.
+/// Timeout for obtaining a DHCP lease. It allows for a DHCP server that checks whether an address
+/// is free before offering it.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Retransmission interval for unanswered DHCP requests.
 const RETRANSMIT_INTERVAL: Duration = Duration::from_secs(2);
@@ -102,8 +103,8 @@ impl Uplinks {
         self.uplinks.get(uplink).ok_or(DropReason::Receiver)?.send(frame)
     }
 
-    /// Requests a DHCP lease for `mac`, preferably of its previous address `wanted`. Times out
-    /// after 10 s.
+    /// Requests a DHCP lease for the NIC `mac`, and asks to keep the NIC's previous address
+    /// `wanted`. Times out after 10 s.
     pub async fn lease(
         &self,
         uplink: &str,
@@ -114,7 +115,7 @@ impl Uplinks {
         let (exchange, replies) =
             (DhcpExchange::new(mac, rand::random(), wanted), uplink.replies.subscribe());
         let leasing = run_exchange(exchange, replies, |request| {
-            // A request that cannot be sent is retransmitted later.
+            // Ignore a send error, because `run_exchange` retransmits the DHCP request.
             let _ = uplink.send(request);
         });
         tokio::time::timeout(LEASE_TIMEOUT, leasing).await.ok()
@@ -174,8 +175,8 @@ impl Uplink {
         }
     }
 
-    /// Copies a DHCP reply to the pending exchanges. The caller still forwards the frame, because
-    /// it may be meant for a guest.
+    /// If the frame is a DHCP reply, copies it to the switch's own pending DHCP exchanges. The
+    /// caller still forwards the frame, because it may be meant for a guest.
     fn snoop(&self, frame: &[u8]) {
         if self.replies.receiver_count() > 0
             && let Some(message) = dhcp::message(frame)
@@ -235,15 +236,16 @@ async fn receive_reply(
                     return event;
                 }
             }
-            // A missed reply is harmless, because the request is retransmitted.
+            // A DHCP reply lost to queue overflow is harmless, because the request is
+            // retransmitted.
             Err(broadcast::error::RecvError::Lagged(_)) => {}
             Err(broadcast::error::RecvError::Closed) => std::future::pending().await,
         }
     }
 }
 
-/// Periodically updates the lease count from the network state. Guests renew their own leases, even
-/// while no node runs.
+/// Periodically recounts the DHCP leases in the network state. The switch does not renew them:
+/// guests do, even while no node runs.
 async fn update_lease_count(datapath: Weak<Datapath>) {
     let mut clock = tokio::time::interval(PERIOD);
     loop {

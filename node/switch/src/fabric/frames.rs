@@ -38,7 +38,7 @@ pub fn slot(frame: &[u8]) -> u8 {
     }
 }
 
-/// Tags a frame for the NIC in `slot` of a NIC socket.
+/// Adds the VLAN tag that selects the NIC in `slot` of the receiving VM.
 pub fn tagged(frame: &[u8], slot: u8) -> Vec<u8> {
     let Some((addresses, rest)) = frame.split_at_checked(ETHERTYPE_OFFSET).filter(|_| slot != 0)
     else {
@@ -114,8 +114,8 @@ pub fn parse_arp(nic: &Nic, packet: &[u8]) -> Result<(ArpOperation, Ipv4Addr), D
     if source_hardware_addr.0 != nic.mac {
         return Err(DropReason::Mac);
     }
-    // This also drops ARP probes from 0.0.0.0. A probe needs no reply, because addresses are
-    // unique.
+    // The sender address must be the NIC's own. This check also drops ARP probes from 0.0.0.0,
+    // which need no reply because no two NICs share an address.
     if source_protocol_addr != nic.address {
         return Err(DropReason::Address);
     }

@@ -14,7 +14,7 @@ const UDP: u8 = 17;
 const ICMP: u8 = 1;
 pub const ICMPV6: u8 = 58;
 const FRAGMENT: u8 = 44;
-/// Offset of the flags in the TCP header, followed by the flag bits.
+/// Offset of the flags byte in the TCP header. The next constants are bits of that byte.
 const TCP_FLAGS_OFFSET: usize = 13;
 const SYN: u8 = 0x02;
 const ACK: u8 = 0x10;
@@ -142,8 +142,8 @@ fn ipv6(packet: &[u8]) -> Option<IpFields> {
     Some((from, to, fragment[0], IPV6_BYTES + FRAGMENT_BYTES, offset != 0))
 }
 
-/// Classifies an IP payload. Returns `None` if its header is truncated, so that truncation cannot
-/// bypass the filter.
+/// Classifies an IP payload. Returns `None` if the transport header is truncated, so that a
+/// truncated packet cannot bypass the packet filter.
 fn kind(protocol: u8, payload: &[u8]) -> Option<PacketKind> {
     let ports = |protocol: Protocol, is_syn: bool| {
         let &[a, b, c, d] = payload.first_chunk::<4>()?;

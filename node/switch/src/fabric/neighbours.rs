@@ -24,8 +24,8 @@ const SOLICITATION: u8 = 135;
 /// value.
 const HOP_LIMIT: u8 = 255;
 
-/// Returns the IPv4 address of an IPv6 packet's sender. Rejects discovery messages, and extension
-/// headers that could hide them.
+/// Returns the sender's IPv4 address, which is embedded in the packet's IPv6 source address.
+/// Rejects neighbour discovery messages, and extension headers that could hide such messages.
 pub fn source6(network: &Network, packet: &[u8]) -> Result<Ipv4Addr, DropReason> {
     let subnet = network.subnet6.ok_or(DropReason::Receiver)?;
     let header = IpHeader::read(packet).ok_or(DropReason::Malformed)?;
@@ -66,8 +66,8 @@ pub fn answer_solicitation(
     if header.hop_limit() != HOP_LIMIT {
         return Err(DropReason::Malformed);
     }
-    // This also drops duplicate address detection from `::`, which needs no reply because addresses
-    // are unique.
+    // The source address check below also drops duplicate address detection probes from `::`, which
+    // need no reply because no two NICs share an address.
     let requester = header.src_addr();
     if subnet.embedded_ipv4(requester) != Some(nic.address) && !requester.is_unicast_link_local() {
         return Err(DropReason::Address);
@@ -159,7 +159,8 @@ mod tests {
         assert_eq!(sent(of(2), 6), Ok(address(2)));
         assert_eq!(sent("fe80::1".parse().unwrap(), 6), Err(DropReason::Address));
         assert_eq!(sent(of(2), 58), Err(DropReason::Receiver));
-        // A destination options header could hide an ICMPv6 header.
+        // A packet with a destination options header (60) is dropped, because that header could
+        // hide a neighbour discovery message.
         assert_eq!(sent(of(2), 60), Err(DropReason::Receiver));
         assert_eq!(
             source6(&directory_network(1, None), &solicitation(of(2), of(7), 128)),

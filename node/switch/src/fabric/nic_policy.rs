@@ -25,7 +25,8 @@ pub struct NicPolicy {
     pub mtu: u16,
     /// The NIC's address is leased from an external DHCP server.
     pub uses_dhcp: bool,
-    /// The uplink, if the NIC is on an external network.
+    /// The name of the external network's uplink, or `None` if the NIC is on one of berth's own
+    /// networks.
     pub uplink: Option<String>,
     /// The gateway's addresses. Empty on an external network.
     gateways: Vec<IpAddr>,
@@ -101,8 +102,8 @@ impl NicPolicy {
         self.remapped_ports.get(&(protocol, port)).copied()
     }
 
-    /// Classifies the remote address `other`. `by_gateway` is true if the frame has the gateway's
-    /// MAC on the remote side.
+    /// Classifies the remote address `other`. `by_gateway` is true if the NIC exchanges the frame
+    /// with the gateway's MAC.
     pub fn classify_peer(&self, other: IpAddr, by_gateway: bool) -> PeerKind {
         if self.uplink.is_some() {
             // On an external network, every address counts as outside. The exception is trust level
@@ -128,8 +129,9 @@ impl NicPolicy {
     }
 }
 
-/// The slot of the NIC that publishes ports at its own address. This is the egress NIC, as defined
-/// by [`berth_model::Attachments::default_route_nic`], if it is on an external network.
+/// Returns the slot of the NIC whose own address serves the container's published ports. This is
+/// the NIC with the default route ([`berth_model::Attachments::default_route_nic`]), provided that
+/// it is on an external network.
 fn publishing_slot(networks: &[(&Nic, Option<&Network>)]) -> Option<u8> {
     let outward = networks.iter().filter_map(|(nic, network)| {
         let network = network.filter(|network| !network.internal)?;

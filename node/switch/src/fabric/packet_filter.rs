@@ -32,7 +32,8 @@ use std::time::Duration;
 
 /// Time during which UDP replies are accepted after the guest's last datagram.
 const UDP_REPLY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum number of UDP peers tracked per NIC. Replies from untracked peers are not recognised.
+/// Maximum number of UDP destinations remembered per NIC. A datagram from any other address and
+/// port does not count as a reply.
 const UDP_PEERS_MAX: usize = 16_384;
 const DNS_PORT: u16 = 53;
 /// Protocol, source port and destination port of a DHCP server's reply.
@@ -65,8 +66,8 @@ impl PacketFilter {
             (Trust::Closed, _)
             | (Trust::Outbound, PeerKind::Peer)
             | (Trust::Peers, PeerKind::Outside) => false,
-            // The gateway's address also serves published ports, which count as outside. Allow only
-            // DNS.
+            // At trust level `peers`, allow only the gateway's DNS port. Other ports on the
+            // gateway's address are published ports, which count as outside access.
             (Trust::Peers, PeerKind::Gateway) => match header.kind {
                 PacketKind::Ports { to, .. } => to == DNS_PORT,
                 PacketKind::Ping
@@ -122,7 +123,8 @@ impl PacketFilter {
                 | PacketKind::LaterFragment => true,
             };
         };
-        // A different DHCP server may answer the renewal of a lease.
+        // Accept DHCP replies from any sender, because a lease renewal may be answered by a
+        // different server than the guest asked.
         if policy.uses_dhcp && (protocol, from, to) == DHCP_REPLY {
             return true;
         }
@@ -140,8 +142,8 @@ impl PacketFilter {
         }
         match policy.published_ports.get(&(protocol, to)) {
             Some(port) => header.rewrite_port(packet, PacketEnd::To, *port),
-            // Reject a direct connection to a remapped container port: the replies would come from
-            // the published port.
+            // Reject a direct connection to a container port that is published under another
+            // number: the source port of the replies would be rewritten to that number.
             None if is_syn && policy.published_port_of(protocol, to).is_some() => return false,
             None => {}
         }

@@ -7,7 +7,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Burst tolerance: how far a NIC may run ahead of its rate. It must exceed the timer latency.
+/// Burst tolerance: how much earlier a NIC may send than its rate limit allows. It must exceed the
+/// timer latency.
 const BURST_TOLERANCE: Duration = Duration::from_millis(20);
 
 /// The rate limiter of one NIC, in one direction.
@@ -27,7 +28,8 @@ impl NicRateLimiter {
         NicRateLimiter { bytes, busy_until: Duration::ZERO }
     }
 
-    /// Accounts for a frame and returns how long to wait before the next frame.
+    /// Counts a frame of `length` bytes against the rate limit, and returns how long to wait before
+    /// the next frame.
     pub fn pause(&mut self, length: usize, now: Duration) -> Duration {
         if self.bytes == 0 {
             return Duration::ZERO;

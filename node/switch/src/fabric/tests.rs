@@ -192,12 +192,14 @@ fn external_network_frames_reach_local_nics_or_uplink_only() {
     };
     let lan = || FrameRoute::Uplink("lan".into());
     check(frame(2, to(4)), Ok(vec![at("b", 0)]));
-    // A container VM on another host, and a device on the external network.
+    // Frames for a container VM on another host (6) and for a device on the external network (77)
+    // both go to the uplink.
     for last in [6, 77] {
         check(frame(2, to(last)), Ok(vec![lan()]));
     }
     check(frame(2, BROADCAST), Ok(vec![at("b", 0), at("c", 2), lan()]));
-    // Each member answers ARP requests itself, including this VM.
+    // On an external network, the switch forwards ARP requests and replies, because each VM answers
+    // ARP itself.
     check(arp_request(address(2), address(4)), Ok(vec![at("b", 0), at("c", 2), lan()]));
     let answer = arp_frame(ArpOperation::Reply, address(2), address(77));
     check(answer, Ok(vec![at("b", 0), at("c", 2), lan()]));

@@ -18,7 +18,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 const BUFFERS_MAX: usize = 64 << 20;
 /// Limit on the queued, unprocessed packets of one VM, in bytes.
 const QUEUED_BYTES_MAX: usize = 8 << 20;
-/// Memory charged per flow in addition to its buffers, in bytes.
+/// Memory that each flow counts against its VM's budget in addition to its buffers, in bytes.
 const FLOW_OVERHEAD: usize = 4 << 10;
 /// Upper bound on the open file limit. Also used if `RLIMIT_NOFILE` is unlimited.
 const FILES_MAX: u64 = 1 << 20;
@@ -30,7 +30,7 @@ pub struct Budget {
     files_per_vm: usize,
 }
 
-/// The account that a flow is charged to.
+/// The VM whose resource budget a flow counts against.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum BudgetOwner {
     /// A local VM, identified by its NIC socket id.
@@ -50,7 +50,7 @@ pub struct Account {
 /// A part of a budget, returned on drop.
 pub type BudgetPermit = OwnedSemaphorePermit;
 
-/// The resources granted to one flow.
+/// The buffer memory and file descriptors granted to one flow from its VM's budget.
 pub struct FlowAllowance {
     /// Buffer size for data from the guest that the remote end has not accepted yet.
     pub from_guest: usize,
@@ -61,7 +61,8 @@ pub struct FlowAllowance {
 }
 
 impl FlowAllowance {
-    /// Charges one more file descriptor, if one is left.
+    /// Takes one more file descriptor for this flow from the budget. Returns `None` if none is
+    /// left.
     pub fn add_file(&mut self) -> Option<()> {
         let more = [take(self.files[0].semaphore(), 1)?, take(self.files[1].semaphore(), 1)?];
         self.files.iter_mut().zip(more).for_each(|(held, more)| held.merge(more));
@@ -97,7 +98,7 @@ impl Budget {
         account
     }
 
-    /// Removes the accounts that have no open flows.
+    /// Removes the budget accounts of VMs that have no open flows.
     pub fn sweep(&self) {
         self.lock().retain(|_, account| account.strong_count() > 0);
     }
@@ -119,16 +120,16 @@ impl Account {
         Some(FlowAllowance { from_guest, to_guest, _buffers: buffers, files })
     }
 
-    /// Reserves `length` bytes for a queued packet.
+    /// Reserves `length` bytes of the VM's budget for a queued packet.
     pub fn hold(&self, length: usize) -> Option<BudgetPermit> {
         take(&self.queued, length)
     }
 }
 
-/// Returns the sizes of one connection's buffers from and to the guest, given `left` bytes of
-/// remaining budget. The buffer to the guest may be smaller, because all of its data may be in
-/// flight at once and a NIC socket queues few frames. A VM's first four connections get buffers for
-/// a large TCP window.
+/// Returns the sizes of one connection's buffers from and to the guest, given `left` bytes of the
+/// VM's remaining budget. The buffer to the guest may be smaller, because its whole contents can be
+/// sent in one burst, and the VM's NIC socket can queue only a few frames. A VM's first four
+/// connections get buffers for a large TCP window.
 fn buffers(left: usize) -> (usize, usize) {
     if left > BUFFERS_MAX - (4 << 20) {
         (512 << 10, 512 << 10)

@@ -18,16 +18,20 @@ use berth_wire::codec;
 use smoltcp::wire::{ETHERNET_HEADER_LEN, EthernetAddress, EthernetFrame, EthernetProtocol};
 use std::net::SocketAddr;
 
-/// EtherType of flow notices. Both the source and destination MAC are [`GATEWAY_MAC`].
+/// EtherType of the frames in which a gateway announces a migrated guest's open flows to the
+/// guest's new host. Both the source and destination MAC are [`GATEWAY_MAC`].
 pub const NOTICE_ETHERTYPE: u16 = 0x88b5;
-/// Maximum number of flows per notice. An encoded flow takes at most 41 bytes.
+/// Maximum number of flows that one frame announces to another gateway. An encoded flow takes at
+/// most 41 bytes.
 const FLOWS_MAX: usize = 32;
 
-/// A flow without its network: the protocol, the guest's endpoint and the remote endpoint.
+/// A flow as announced to another gateway: the protocol, the guest's socket address and the remote
+/// socket address.
 type AnnouncedFlow = (FlowProtocol, SocketAddr, SocketAddr);
 
 impl Gateway {
-    /// Handles a flow notice from `host`'s gateway. `notice` is the frame's payload. Never blocks.
+    /// Handles a notice in which `host`'s gateway lists the flows that it still owns for a guest
+    /// that migrated here. `notice` is the frame's payload. Never blocks.
     pub fn receive_notice(&self, host: &SwitchAddress, network: NetworkId, notice: &[u8]) {
         for flow in read(network, notice) {
             self.flows.close(&flow);
@@ -44,7 +48,7 @@ impl Gateway {
 }
 
 fn frames(flows: &[Flow]) -> impl Iterator<Item = Vec<u8>> {
-    // Ping flows are not worth announcing.
+    // Announce only TCP and UDP flows to the guest's new host. Ping flows are not worth preserving.
     let announced = flows.iter().filter(|flow| flow.kind != FlowProtocol::Echo);
     let announced: Vec<AnnouncedFlow> =
         announced.map(|flow| (flow.kind, flow.guest, flow.remote)).collect();

@@ -27,7 +27,7 @@ const DATAGRAM_FLOWS_MAX: usize = 1024;
 /// Packet queue capacity of one flow: a TCP window plus some slack.
 const QUEUE_CAPACITY: usize = 512;
 
-/// A guest's address and protocol.
+/// Key that groups flows by protocol and by the guest's network and address.
 type FlowOwner = (FlowProtocol, NetworkId, Ipv4Addr);
 /// The guest's endpoint and the remote endpoint.
 type FlowEnds = (SocketAddr, SocketAddr);
@@ -81,7 +81,8 @@ impl Flows {
         &self.datapath
     }
 
-    /// The kernel's TCP stack, unless the guest is on this host and has the driver `switch`.
+    /// Returns the kernel TCP stack for terminating this flow. Returns `None` if that stack is not
+    /// set up, or if the guest is local and uses the user-space network driver (`switch`).
     pub fn kernel_stack(&self, flow: &Flow) -> Option<Arc<KernelStack>> {
         let route = self.datapath.fabric().route_to(flow.network, flow.guest_ipv4());
         let in_user_space = matches!(route, Some((FrameRoute::NicSocket { socket_id: word, .. }, _)) if self.datapath.is_in_user_space(&word));
@@ -108,8 +109,9 @@ impl Flows {
         true
     }
 
-    /// Returns `None` if the flow is already open or the VM's budget is exhausted. For protocols
-    /// other than TCP, the least recently used flow is evicted.
+    /// Opens a flow. Returns `None` if the flow is already open or the VM's budget is exhausted.
+    /// For UDP and ping, evicts the guest's least recently used flow when the budget or the flow
+    /// limit is reached.
     pub fn open(self: &Arc<Self>, flow: Flow) -> Option<FlowHandle> {
         let route = self
             .datapath
@@ -169,8 +171,9 @@ impl Flows {
         let mut moved: BTreeMap<_, Vec<Flow>> = BTreeMap::new();
         self.lock().retain(|&(kind, network, address), guest| {
             let Some((route, _)) = fabric.route_to(network, address) else {
-                // A migrated VM loses its NIC socket here before the directory has its new
-                // location.
+                // Keep the flows while the cell's network directory still lists the guest. A
+                // migrated VM has no route for a while, because its NIC socket is removed here
+                // before the directory has its new host.
                 return fabric.state().directory.neighbours.contains_key(&(network, address));
             };
             let before = std::mem::replace(&mut guest.at, host(Some(&route)));
@@ -217,7 +220,8 @@ impl Drop for FlowHandle {
         let mut open = self.flows.lock();
         let owner = flow_owner(&self.flow);
         let Some(guest) = open.get_mut(&owner) else { return };
-        // If this flow was evicted, a newer flow may have the same endpoints.
+        // If this flow was evicted, the table entry may belong to a newer flow with the same
+        // addresses. Remove the entry only if its packet channel is closed.
         if guest.flows.get(&ends(&self.flow)).is_some_and(|open| open.packets.is_closed()) {
             guest.flows.remove(&ends(&self.flow));
         }

@@ -7,7 +7,8 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
-/// Arbitrary port for the `connect` check. No datagram is sent to it.
+/// Arbitrary port for the UDP `connect` that tests whether an address is local. No datagram is sent
+/// to it.
 const DISCARD_PORT: u16 = 9;
 /// The kernel's list of IPv6 addresses. Each line starts with an address as 32 hex digits.
 const ADDRESSES6: &str = "/proc/thread-self/net/if_inet6";
@@ -29,7 +30,8 @@ fn is_local4(address: Ipv4Addr) -> bool {
     !result.is_err_and(|error| nonlocal.contains(&error.kind()))
 }
 
-/// Reads the kernel's address list, because IPv6 may allow `connect` from any source address.
+/// Returns whether this host owns `address`, according to the kernel's address list. The `connect`
+/// test used for IPv4 is unreliable here, because IPv6 may allow any source address.
 fn is_local6(address: Ipv6Addr) -> bool {
     let digits = hex::encode(address.octets());
     match std::fs::read_to_string(ADDRESSES6) {

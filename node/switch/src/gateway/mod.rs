@@ -50,8 +50,9 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long a newly migrated VM's unknown connections are not reset, so that another host's gateway
-/// can claim them. Gateways probe idle connections at a shorter interval.
+/// Time after a VM arrives on this host during which its unknown TCP connections are not reset, so
+/// that the previous host's gateway can claim them. It exceeds the interval at which gateways probe
+/// idle connections.
 const CLAIM_GRACE_PERIOD: Duration = Duration::from_secs(20);
 
 pub struct Gateway {
@@ -66,7 +67,7 @@ pub struct Gateway {
     loopback: bool,
 }
 
-/// The state that the gateway's decisions are based on.
+/// The state from which the gateway decides whether to accept a new flow.
 struct GatewayView {
     rules: GatewayRules,
     /// When each NIC socket appeared on this host. Its VM may have run on another host before.
@@ -166,13 +167,14 @@ impl Gateway {
                 Some(host) => self.forward_to_host(&host, network, packet),
                 None => self.open_flow(socket_id, flow, packet),
             },
-            // This gateway owned the flow but has since closed it.
+            // Another host forwards a packet only if this gateway owned its flow. The flow has
+            // since been closed, so refuse the packet.
             Origin::Host => self.refuse(&flow, packet),
         }
     }
 
-    /// Records that `host`'s gateway sent this packet to a local guest. Replies on the flow return
-    /// to that host, even if the local gateway served the client before.
+    /// Records that `host`'s gateway sent this packet to a local guest. The guest's replies on this
+    /// flow then go to that host, even if the local gateway handled the flow before.
     pub fn record_return_path(&self, host: &SwitchAddress, network: NetworkId, packet: &[u8]) {
         if let Some(flow) = Flow::received(network, packet) {
             self.flows.close(&flow);
@@ -192,8 +194,9 @@ impl Gateway {
     fn open_flow(&self, socket_id: String, flow: Flow, packet: &[u8]) {
         let view = self.view.read().unwrap_or_else(PoisonError::into_inner);
         if flow.kind == FlowProtocol::Tcp && !packets::is_syn(packet) {
-            // The connection predates this switch or the VM's arrival. If another gateway owns it,
-            // that gateway claims it within the grace period.
+            // A non-SYN packet belongs to a connection opened before this switch started or the VM
+            // migrated here. Reset the connection only after the grace period in which another
+            // host's gateway can claim it.
             if view
                 .attached_at
                 .get(&socket_id)

@@ -6,7 +6,7 @@ use std::mem::{MaybeUninit, zeroed};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, SocketAddrV6};
 use std::os::fd::{AsFd, AsRawFd as _};
 
-/// A datagram's client and the local address that it was sent to.
+/// The address of the client that sent a datagram, and the local address that received it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DatagramAddresses {
     pub client: SocketAddr,
@@ -194,7 +194,8 @@ mod tests {
                 );
                 assert_eq!(destination.client, client.local_addr().unwrap());
                 send_reply(&server, b"answer", destination).unwrap();
-                // A connected socket receives datagrams only from its peer address.
+                // The connected client socket receives only from the address that it sent to, so
+                // this also checks the reply's source address.
                 let length = client.recv(&mut buffer).unwrap();
                 assert_eq!(&buffer[..length], b"answer");
             }

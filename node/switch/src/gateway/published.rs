@@ -40,7 +40,8 @@ const RETRY: Duration = Duration::from_secs(1);
 const BACKLOG: i32 = 4096;
 /// Datagram queue capacity per client.
 const QUEUE_CAPACITY: usize = 64;
-/// Number of clients per UDP port at which the entries of closed flows are purged.
+/// When a published UDP port has this many entries in its client table, the entries of closed flows
+/// are removed.
 const CLIENTS_MAX: usize = 2048;
 
 /// Options for serving published ports.
@@ -94,11 +95,12 @@ impl Published {
     }
 }
 
-/// Opens a flow to the target of a published port, with the client's address as the source.
+/// Opens a flow to the guest behind a published port, with the client's address as the source.
 ///
-/// The gateway's address is used instead if the target's replies to the client would bypass the
-/// gateway, or if the client already has the same flow through another port. `client` is `None` for
-/// a guest, which may share another network with the target and would get the replies there.
+/// The gateway's address is the source instead if the guest's replies to the client's address would
+/// bypass the gateway, or if a flow with the same addresses is already open through another
+/// published port. Pass `None` as `client` if the client is itself a guest: the two guests may
+/// share another network, over which the replies would bypass the gateway.
 pub fn connect_to_guest(
     flows: &Arc<Flows>,
     kind: FlowProtocol,
@@ -111,7 +113,8 @@ pub fn connect_to_guest(
                 || target.subnet.contains(near)
                 || host_addresses::is_local(address))
         }
-        // The target is always reached over IPv4.
+        // The guest behind a published port is always reached over IPv4, so an IPv6 client's
+        // address cannot be the source.
         IpAddr::V6(_) => false,
     };
     let gateway = || SocketAddr::new(target.gateway.into(), rand::random_range(32_768..61_000));
@@ -126,7 +129,8 @@ pub fn connect_to_guest(
 struct PortListener {
     address: SocketAddr,
     protocol: Protocol,
-    /// The port's current target. The channel closes when the port is unpublished.
+    /// The guest address that the published port currently leads to. The channel closes when the
+    /// port is unpublished.
     target: watch::Receiver<PortTarget>,
     flows: Arc<Flows>,
     options: Arc<PublishOptions>,
@@ -164,10 +168,12 @@ impl PortListener {
             let namespace = self.options.namespace.as_deref();
             match bind_in(namespace, address, bind).await.and_then(adopt) {
                 Ok(socket) => break Some(socket),
-                // The address belongs to another host.
+                // The port is published on an IP address that this host does not have, so retry
+                // without a warning.
                 Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {}
                 Err(error) if error.raw_os_error() == Some(libc::EAFNOSUPPORT) => break None,
-                // Report and count only the IPv4 failure, so that each port counts once.
+                // Log and count a failure to listen only for the IPv4 socket, so that a port with
+                // both an IPv4 and an IPv6 listener counts once.
                 Err(error) if !is_counted && address.is_ipv4() => {
                     tracing::warn!(%error, %address,
                         "cannot listen on a published port; will retry");
@@ -235,7 +241,8 @@ impl PortListener {
                     if changed.is_err() {
                         return;
                     }
-                    // The port's target changed, so the clients' flows lead to the old guest.
+                    // The published port has a new target, so discard the clients' flows, which
+                    // lead to the previous guest.
                     clients.clear();
                 }
             }
@@ -325,7 +332,8 @@ fn bound(address: SocketAddr, kind: SocketType) -> io::Result<OwnedFd> {
         sockopt::set_ipv6_v6only(&socket, true)?;
     }
     if kind == SocketType::STREAM {
-        // Connections of a previous listener may still be closing.
+        // Allow the bind even while connections of a previous listener on this port are still
+        // closing.
         sockopt::set_socket_reuseaddr(&socket, true)?;
     }
     rustix::net::bind(&socket, &address)?;
@@ -346,7 +354,8 @@ async fn bind_in<S: Send + 'static>(
     let Some(namespace) = namespace else { return host_addresses::bind(address, bind) };
     let namespace = File::open(namespace)?;
     let (sender, bound) = oneshot::channel();
-    // Use a temporary thread, because a thread that entered the namespace cannot be reused.
+    // Bind on a temporary thread, because a thread that has entered another network namespace must
+    // not run other work.
     std::thread::Builder::new().name("publish".into()).spawn(move || {
         let kind = Some(LinkNameSpaceType::Network);
         let entered = move_into_link_name_space(namespace.as_fd(), kind).map_err(io::Error::from);

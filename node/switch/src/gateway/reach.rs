@@ -23,7 +23,7 @@ const METADATA6: [Ipv6Addr; 4] = [
 /// The NAT64 prefix `64:ff9b::/96`. A router on the path translates these addresses to IPv4.
 const NAT64_PREFIX: [u8; 12] = [0, 0x64, 0xff, 0x9b, 0, 0, 0, 0, 0, 0, 0, 0];
 
-/// The class of an address, from a guest's point of view.
+/// Whether guests may connect to an IP address, and with which restrictions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AddressClass {
     /// A host of this cluster. Guests may reach only its published ports.
@@ -40,7 +40,8 @@ pub struct EgressPolicy {
     hosts: BTreeSet<IpAddr>,
     /// Addresses of other clusters' hosts, which are blocked in addition to `NetworkState::closed`.
     closed: BTreeSet<IpAddr>,
-    /// Treats loopback as outside. Only tests set this.
+    /// Lets guests connect to loopback addresses as if they were outside addresses. Only tests set
+    /// this.
     loopback: bool,
 }
 
@@ -70,7 +71,8 @@ impl EgressPolicy {
         if self.is_special(address) {
             return AddressClass::Closed;
         }
-        // All hosts serve the same published ports, so the local gateway can stand in for any host.
+        // Treat the cluster's other hosts like this host: all serve the same published ports, so
+        // the local gateway can handle a connection to any of them.
         if self.hosts.contains(&address) || (!address.is_loopback() && is_own(address)) {
             return AddressClass::Host;
         }

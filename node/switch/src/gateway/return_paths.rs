@@ -14,20 +14,22 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A return path expires after this long without traffic.
+/// The record of which remote gateway handles a flow expires after this long without traffic on the
+/// flow.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Table size below which expired entries are not swept.
+/// Expired return paths are removed only once the table has at least this many entries.
 const SWEEP_SIZE_MIN: usize = 1024;
 
-/// The table of return paths.
+/// Records which other host's gateway must receive a local guest's replies on each flow.
 #[derive(Default)]
 pub struct ReturnPaths(Mutex<ReturnPathTable>);
 
-/// The return paths by flow, each with the time of its last use.
+/// The host that must receive the guest's replies on each flow, and the time at which the entry was
+/// last used.
 #[derive(Default)]
 struct ReturnPathTable {
     hosts: BTreeMap<Flow, (SwitchAddress, Instant)>,
-    /// Table size that triggers the next sweep.
+    /// Number of entries at which expired entries are next removed.
     sweep_threshold: usize,
 }
 

@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 const DNS_PORT: u16 = 53;
 
-/// The inputs of the gateway's access decisions.
+/// The state from which the gateway decides where guests may connect.
 pub struct GatewayRules {
     state: Arc<NetworkState>,
     egress_policy: EgressPolicy,
@@ -107,13 +107,14 @@ impl GatewayRules {
     }
 }
 
-/// Whether the flow's source is the NIC's address. Replies are routed by the last four bytes alone,
-/// so the full IPv6 address must be checked.
+/// Whether the flow's source is the NIC's own address. For IPv6 the full address must match,
+/// although replies are routed by its last four bytes alone.
 fn has_valid_source(flow: &Flow, nic: &Nic, network: &Network) -> bool {
     flow.guest.ip() == address(network, nic.address, flow.guest.ip())
 }
 
-/// The address of the member with `address` on the network, in the address family of `like`.
+/// Converts a network member's IPv4 `address` to the address family of `like`. Returns it unchanged
+/// if the network has no IPv6 subnet.
 fn address(network: &Network, address: Ipv4Addr, like: IpAddr) -> IpAddr {
     match (like, network.subnet6) {
         (IpAddr::V6(_), Some(subnet)) => subnet.of(address).into(),

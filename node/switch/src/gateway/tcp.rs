@@ -46,16 +46,17 @@ const PIPE_CAPACITY: usize = 16 << 10;
 const WINDOW_MAX: usize = 256 << 10;
 /// Timeout for a guest to complete a handshake.
 pub const GUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// Keepalive interval towards guests. The probes also query the guest's window and refresh return
-/// paths, which expire after a minute.
+/// Interval between TCP keepalive probes to a guest. The probes also query the guest's window, and
+/// keep a remote guest's host routing the replies to this gateway: that route expires after an idle
+/// minute.
 pub const KEEP_ALIVE: Duration = Duration::from_secs(15);
 /// TCP keepalive settings for the remote end: idle time, probe interval and probe count. The
 /// guest's own probes cannot detect a dead peer, because the gateway answers them.
 const REMOTE_KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 const REMOTE_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 const REMOTE_KEEPALIVE_PROBES: u32 = 4;
-/// Maximum packets sent per poll. Otherwise a guest that requests tiny segments could stall all
-/// other flows.
+/// Maximum number of packets that one poll sends to the guest. Without this limit, a guest that
+/// advertises a tiny maximum segment size could stall all other flows.
 const PACKETS_PER_POLL_MAX: usize = 256;
 
 /// A guest's TCP connection, terminated in the gateway's user-space stack.
@@ -99,7 +100,8 @@ pub async fn serve(handle: FlowHandle, remote: RemoteEnd) {
         }
         RemoteEnd::Dns(queries) => {
             let (mut one, other) = duplex(PIPE_CAPACITY);
-            // Each future drops its end of the pipe when it finishes, which stops the other future.
+            // Join the TCP relay and the DNS resolver. Whichever finishes first drops its end of
+            // the pipe, which stops the other.
             let _ended = tokio::join!(
                 async move { Connection::accept(handle).relay(&mut one).await },
                 resolve(queries, other),
@@ -133,7 +135,7 @@ pub async fn relay_to_host_socket(
 pub fn refuse(datapath: &Arc<Datapath>, flow: &Flow, packet: Vec<u8>) {
     let mut device = GuestDevice::new(datapath, flow);
     device.received.push_back(packet);
-    // An interface without sockets answers the packet with a reset.
+    // A smoltcp interface without sockets answers any TCP packet with a reset.
     interface(&mut device, flow).poll(Moment::ZERO, &mut device, &mut SocketSet::new(Vec::new()));
 }
 
@@ -265,8 +267,8 @@ impl Stack {
         let [received, sent] = [from_guest, to_guest].map(|size| vec![0; size.min(WINDOW_MAX)]);
         let mut socket = Socket::new(SocketBuffer::new(received), SocketBuffer::new(sent));
         socket.set_nagle_enabled(false);
-        // Disable delayed ACKs, because their timer would not fire in TIME-WAIT, where `poll` stops
-        // advancing the stack's clock.
+        // Disable delayed ACKs: the timer for the ACK of the guest's FIN would never fire, because
+        // `Stack::poll` stops the stack's clock in TIME-WAIT.
         socket.set_ack_delay(None);
         socket.set_timeout(Some(GUEST_TIMEOUT.into()));
         socket.set_keep_alive(Some(KEEP_ALIVE.into()));
@@ -299,7 +301,7 @@ impl Stack {
             self.now = Moment::from_micros(i64::try_from(elapsed).unwrap_or(i64::MAX));
         }
         let Stack { interface, sockets, device, now, .. } = self;
-        // Each poll sends one packet.
+        // Each call to `interface.poll` sends one packet, so call it repeatedly.
         for _ in 0..PACKETS_PER_POLL_MAX {
             if interface.poll(*now, device, sockets) == PollResult::None {
                 break;
@@ -307,7 +309,8 @@ impl Stack {
         }
         let delay = interface.poll_delay(*now, sockets).map_or(KEEP_ALIVE, Duration::from);
         if self.socket().may_send() {
-            // Once connected, the guest may be unresponsive indefinitely, for example while paused.
+            // Remove the handshake timeout once connected: the guest may then be unresponsive
+            // indefinitely, for example while paused.
             self.socket().set_timeout(None);
         }
         delay.max(Duration::from_millis(1))
@@ -323,7 +326,8 @@ impl Stack {
         if guest_ended && remote_ended {
             return Some(Ok(()));
         }
-        // Both sides have closed, but the remote end has not read the remaining data.
+        // The socket is closed, but may still buffer data from the guest. If so, keep relaying
+        // until the remote end has read that data.
         let has_unread_data =
             remote_ended && socket.recv(|_| (0, ())) != Err(RecvError::InvalidState);
         if has_unread_data { None } else { Some(Err(Reset)) }
@@ -391,7 +395,7 @@ fn interface(device: &mut GuestDevice, flow: &Flow) -> Interface {
     interface
 }
 
-/// The virtual network device that leads to one guest.
+/// The smoltcp device through which the user-space TCP stack exchanges packets with one guest.
 struct GuestDevice {
     datapath: Arc<Datapath>,
     network: NetworkId,

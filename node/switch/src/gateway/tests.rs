@@ -233,7 +233,7 @@ impl Guest {
     }
 }
 
-/// The guest's local endpoint, in the address family of `other`.
+/// The guest's own socket address, in the address family of `other`.
 fn guest_endpoint_for(other: SocketAddr) -> SocketAddr {
     let address: IpAddr = if other.is_ipv4() { GUEST.into() } else { SUBNET6.of(GUEST).into() };
     SocketAddr::new(address, 40_000)
@@ -358,8 +358,8 @@ async fn half_closed_connection_keeps_other_direction_open() {
         () = guest.until(|_| None) => {}
     }
     assert_eq!(output, "still here");
-    // The gateway must acknowledge the guest's FIN well before it would reset the connection as an
-    // unknown flow.
+    // Wait only half the grace period, so that the test cannot pass because the gateway reset the
+    // connection as unknown instead of acknowledging the guest's FIN.
     let closed = guest.until(|socket| (socket.state() == State::Closed).then_some(()));
     timeout(CLAIM_GRACE_PERIOD / 2, closed).await.expect("the guest's FIN was not acknowledged");
 }

@@ -82,7 +82,8 @@ fn receive(
             }
             Ok(())
         }
-        // The previous datagram was refused, but the next one may find a listener.
+        // The remote port was unreachable for the previous datagram. Keep the flow open, because
+        // the next datagram may find a listener.
         Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(()),
         Err(error) => Err(error),

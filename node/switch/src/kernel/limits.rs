@@ -83,7 +83,7 @@ mod tests {
             assert!(limits.passes("a", 2, TrafficDirection::FromGuest, 0, 1000));
             tokio::time::advance(Duration::from_micros(100)).await;
         }
-        // The loop offered ten times the limit over one second.
+        // The loop sent 10,000 frames in one second, of which the rate limit allows about 1000.
         assert!((950..=1050).contains(&passed), "{passed}");
         assert!(limits.passes("b", 1, TrafficDirection::FromGuest, 1_000_000, 1000));
         assert!(limits.passes("a", 1, TrafficDirection::ToGuest, 1_000_000, 1000));

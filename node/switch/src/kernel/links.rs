@@ -87,7 +87,8 @@ impl Links {
         self.join(interface, &port, index, &[]).await
     }
 
-    /// Removes the bridges of a previous switch that have no VM attached.
+    /// Removes the bridges that a previous switch process left behind, unless a VM is attached to
+    /// them.
     pub async fn sweep(&self) -> Result<(), LinkSetupError> {
         let mut observed =
             ObservedLinks::read(&self.handle).await.map_err(cannot("read", "list"))?;
@@ -123,7 +124,8 @@ impl Links {
                 let detached = LinkUnspec::new_with_index(link.index).nocontroller().down().build();
                 self.handle.link().change(detached).execute().await
             };
-            // The interface may have disappeared with its veth peer or its VM.
+            // Ignore ENODEV: the interface may already have been removed together with its veth
+            // peer or its VM.
             done.or_else(ignore_errno(libc::ENODEV)).map_err(cannot("remove", &name))?;
             observed.links.remove(&name);
         }
@@ -245,7 +247,8 @@ impl Links {
         for part in [quiet, AfSpecUnspec::Inet6(vec![none])] {
             let part = LinkAttribute::AfSpecUnspec(vec![part]);
             let silent = LinkUnspec::new_with_index(index).append_extra_attribute(part).build();
-            // A kernel without IPv6 rejects the IPv6 setting, but also assigns no address.
+            // Ignore errors. A kernel without IPv6 rejects the IPv6 setting, but then generates no
+            // IPv6 address anyway.
             let _ = self.handle.link().change(silent).execute().await;
         }
     }
@@ -367,8 +370,8 @@ impl Links {
     }
 }
 
-/// Returns the bridge port options for a [`Port`]. With proxy ARP, a VM's port receives no flooded
-/// frames, and the trunk does not receive ARP requests that the bridge has answered.
+/// Returns the bridge port options for a [`Port`]. The proxy ARP options keep flooded frames from a
+/// VM's port, and keep ARP requests that the bridge has answered from the trunk tap to the switch.
 fn options(port: &Port) -> Vec<InfoBridgePort> {
     use InfoBridgePort::{
         BroadcastFlood, Learning, MulticastFlood, ProxyARP, ProxyARPWifi, UnicastFlood,

@@ -56,7 +56,8 @@ use tokio::sync::{Notify, watch};
 
 /// The driver that configures kernel forwarding.
 pub struct KernelDriver {
-    /// A self-reference for the tasks that read trunks.
+    /// A weak reference to this driver, for the tasks that read frames from the bridges' trunk
+    /// taps.
     own: Weak<KernelDriver>,
     /// Weak, because the datapath owns the driver.
     datapath: Weak<Datapath>,
@@ -72,13 +73,14 @@ pub struct KernelDriver {
     /// The taps that connect each network's bridge to the switch (trunks), by network number.
     trunks: Mutex<BTreeMap<u32, TrunkReader>>,
     changed: Arc<Notify>,
-    /// Whether the newest plan has been applied, or has failed.
+    /// True once the attempt to apply the newest planned configuration to the kernel has succeeded
+    /// or failed.
     attempted: watch::Sender<bool>,
-    /// The reconciliation task, aborted on drop.
+    /// The task that applies the planned configuration to the kernel. It is aborted on drop.
     _reconciler: Task,
 }
 
-/// The most recently requested state.
+/// The latest network state, and the kernel configuration planned from it.
 #[derive(Default)]
 struct DesiredKernelState {
     fabric: Option<Arc<Fabric>>,
@@ -97,15 +99,15 @@ struct FilterState {
     installed: FilterSpec,
 }
 
-/// A trunk tap and the task that reads it.
+/// A tap that connects a network's bridge to the switch, and the task that reads frames from it.
 struct TrunkReader {
     trunk: Arc<Trunk>,
     reading: Task,
 }
 
 impl KernelDriver {
-    /// Fails on the first operation that this process is not permitted to perform. `vxlan` is the
-    /// VXLAN port. `uplinks` names the host bridges that lead to external networks.
+    /// Opens the kernel driver. Fails if this process lacks a required privilege. `vxlan` is this
+    /// host's VXLAN port. `uplinks` names the host bridges that lead to external networks.
     pub fn open(
         datapath: &Arc<Datapath>,
         vxlan: Option<u16>,
@@ -134,13 +136,14 @@ impl KernelDriver {
         }))
     }
 
-    /// Applies the latest plan to the kernel. The error is a message for the log.
+    /// Configures the kernel's bridges, taps and filter rules as last planned. The error is a
+    /// message for the log.
     async fn apply_plan(&self) -> Result<(), String> {
         let plan = Arc::clone(&lock(&self.desired).plan);
         let has_filter = lock(&self.filter_state).filter.is_some();
         if has_filter || !plan.bridges.is_empty() {
-            // Keep the old rules until taps have left their bridges, and add the new rules before
-            // taps join.
+            // Install the old and the new filter rules together while taps leave and join bridges,
+            // so that no tap is ever on a bridge without rules.
             self.update_filter(&plan.filter, true)
                 .map_err(|error| format!("cannot install filter rules for taps: {error}"))?;
             self.open_trunks(&plan).map_err(|error| format!("cannot open a trunk: {error}"))?;
@@ -200,7 +203,8 @@ impl KernelDriver {
         Ok(())
     }
 
-    /// Handles a frame that bridge `number` forwarded to its trunk.
+    /// Handles a frame that the bridge of network `number` passed to the switch through its trunk
+    /// tap.
     fn receive_from_trunk(&self, number: u32, frame: Vec<u8>) {
         let source = frame.get(6..).and_then(|rest| rest.first_chunk::<6>());
         let (Some(datapath), Some(source)) = (self.datapath.upgrade(), source) else { return };
@@ -211,7 +215,8 @@ impl KernelDriver {
         if let Some((socket_id, home)) =
             sender.and_then(|socket_id| Some((socket_id, plan.vms.get(socket_id)?)))
         {
-            // nftables enforces the rate limit of the first NIC.
+            // Apply a rate limit here only to a VM's additional NICs. nftables enforces the limit
+            // of the first NIC (slot 0).
             let rate = fabric.nic_policy(socket_id, slot).filter(|_| slot != 0);
             let rate = rate.map_or(0, |policy| policy.rates.out);
             if slot == 0 && home.first == FirstNicNetwork::External {
@@ -233,7 +238,8 @@ impl KernelDriver {
             // The frame arrived over VXLAN for a local NIC that has no tap on this bridge.
             datapath.receive_from_host(*host, *network, frame);
         }
-        // Any other frame comes from a device on the external network, or from the host itself.
+        // Ignore any other frame: it comes from a device on the external network, or from the host
+        // itself.
     }
 }
 
@@ -253,14 +259,16 @@ impl Driver for KernelDriver {
             let names = taps.keys().cloned().collect();
             let plan = plan::plan(fabric, &names, self.vxlan, &self.uplinks);
             self.limits.retain(|socket_id| plan.vms.contains_key(socket_id));
-            // Most state changes do not affect the kernel plan.
+            // Reconfigure the kernel only if the taps or the plan changed. Most changes to the
+            // network state affect neither.
             if desired.taps != taps || *desired.plan != plan {
                 (desired.plan, desired.is_applied) = (Arc::new(plan), false);
                 self.attempted.send_replace(false);
             }
             (desired.fabric, desired.taps) = (Some(Arc::clone(fabric)), taps);
         }
-        // Firewall services flush all nftables tables when they start.
+        // Check whether the nftables filter must be reinstalled, because firewall services flush
+        // all tables when they start.
         let is_gone = |filter: &mut NftFilter| !filter.is_installed();
         let is_filter_missing = lock(&self.filter_state).filter.as_mut().is_some_and(is_gone);
         let is_reader_stopped =
@@ -284,8 +292,9 @@ impl Driver for KernelDriver {
         let tap = *desired.taps.get(&home.tap).ok_or(DropReason::Unplugged)?;
         let slot = fabric::slot(&frame);
         let is_broadcast = frame.first().is_some_and(|first| first & 1 == 1);
-        // Prefer the bridge, where nftables enforces rate limits. The bridge forwards neither
-        // tagged frames nor broadcasts to VMs.
+        // Send the frame through the bridge if possible, so that nftables enforces the rate limit.
+        // Tagged frames and broadcasts go directly to the VM's tap, because the bridge does not
+        // forward them to VMs.
         let by_bridge = slot == 0 && !is_broadcast && home.first == FirstNicNetwork::Overlay;
         let trunks = lock(&self.trunks);
         let trunk = trunks.get(&home.number).filter(|_| by_bridge).map(|it| Arc::clone(&it.trunk));
@@ -296,14 +305,16 @@ impl Driver for KernelDriver {
         {
             return Err(DropReason::Full);
         }
-        // A merged frame could exceed the burst of a rate limit. The guest also trusts its checksum,
-        // so frames that crossed an external network are not merged.
+        // Merge TCP segments only for a NIC without a rate limit, whose burst size a merged frame
+        // could exceed. Never merge on an external network, where frames may be corrupted: the
+        // guest does not verify a merged frame's checksum.
         let coalesce = rate == 0 && policy.is_some_and(|policy| policy.uplink.is_none());
         self.output.send(Target { tap, trunk }, &frame, coalesce)
     }
 
-    /// True only for routes to external networks. Any other frame on the trunk has not been
-    /// delivered, because bridges forward nothing to VMs that they do not know.
+    /// Returns true only for a frame from a VM's first NIC to its external network, which the
+    /// bridge has already forwarded. The kernel has not delivered any other frame that reaches the
+    /// switch, because bridges do not flood to VMs.
     fn has_carried(&self, from: &str, slot: u8, route: &FrameRoute) -> bool {
         let desired = lock(&self.desired);
         let home = desired.plan.vms.get(from);
@@ -318,7 +329,8 @@ impl Driver for KernelDriver {
     }
 }
 
-/// Applies the latest plan each time it is notified, one plan at a time.
+/// Applies the latest planned configuration to the kernel whenever `changed` is notified. Updates
+/// never overlap.
 async fn reconcile_loop(kernel: Weak<KernelDriver>, changed: Arc<Notify>) {
     let mut last_error = None;
     loop {
@@ -335,7 +347,8 @@ async fn reconcile_loop(kernel: Weak<KernelDriver>, changed: Arc<Notify>) {
     }
 }
 
-/// Reads frames from a trunk and passes them to the driver.
+/// Reads the frames that the bridge of network `number` sends to its trunk tap, and passes them to
+/// the driver.
 async fn read(trunk: Arc<Trunk>, number: u32, kernel: Weak<KernelDriver>) {
     let mut buffer = vec![0; offload::READ_MAX];
     let mut frames = 0;

@@ -20,10 +20,11 @@ use std::pin::pin;
 pub struct ObservedLinks {
     /// Interfaces by name.
     pub links: BTreeMap<String, ObservedLink>,
-    /// The port of each configured MAC, by bridge and MAC.
+    /// The forwarding database: maps a bridge's interface index and a MAC to the interface index of
+    /// the bridge port for that MAC.
     pub fdb: BTreeMap<(u32, [u8; 6]), u32>,
-    /// The remote host's address and port, by VXLAN device and MAC. Without a port, the device's
-    /// own port applies.
+    /// Maps a VXLAN device's interface index and a MAC to the remote host's address and UDP port.
+    /// If the port is `None`, the device's default port applies.
     pub vxlan_fdb: BTreeMap<(u32, [u8; 6]), (Ipv4Addr, Option<u16>)>,
     /// Permanent neighbour entries: the MAC by interface and IP address.
     pub neighbours: BTreeMap<(u32, Ipv4Addr), [u8; 6]>,
@@ -129,8 +130,8 @@ pub fn link(message: LinkMessage) -> Option<(String, ObservedLink)> {
     Some((name?, link))
 }
 
-/// Extracts an IPv4 address. In a forwarding database entry, the host's address arrives as raw
-/// bytes.
+/// Extracts an IPv4 address. netlink returns the remote host's address in a VXLAN forwarding entry
+/// as raw bytes.
 fn ipv4(address: &NeighbourAddress) -> Option<Ipv4Addr> {
     if let NeighbourAddress::Inet(address) = address {
         Some(*address)

@@ -28,8 +28,8 @@ impl Output {
         Arc::new(Output { packets, datapath, pending: Mutex::default() })
     }
 
-    /// Sends a frame, or holds it for coalescing. Never blocks. If a coalesced frame fails later,
-    /// it counts as one drop.
+    /// Sends a frame, or buffers it to be merged with the following TCP segments. Never blocks. If
+    /// sending a merged frame fails later, that counts as one dropped frame.
     pub fn send(
         self: &Arc<Self>,
         target: Target,

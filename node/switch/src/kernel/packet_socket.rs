@@ -32,7 +32,7 @@ impl PacketSocket {
     pub fn send(&self, index: u32, frame: &[u8]) -> io::Result<()> {
         let to = libc::sockaddr_ll {
             sll_family: u16::try_from(libc::AF_PACKET).map_err(io::Error::other)?,
-            // The protocol is taken from the frame's header.
+            // With protocol 0, the kernel takes the EtherType from the frame's Ethernet header.
             sll_protocol: 0,
             sll_ifindex: i32::try_from(index).map_err(io::Error::other)?,
             sll_hatype: 0,

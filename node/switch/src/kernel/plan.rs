@@ -54,7 +54,8 @@ pub enum Port {
     Vxlan {
         id: u32,
         port: u16,
-        /// The source address of VXLAN packets. Other hosts accept no other address from this host.
+        /// The source address of this host's VXLAN packets. Other hosts drop VXLAN packets from
+        /// this host's other addresses.
         from: Option<Ipv4Addr>,
     },
     /// One end of a veth pair, whose other end is a port of the host's bridge `bridge`.
@@ -80,19 +81,20 @@ pub struct TapBridge {
     pub first: FirstNicNetwork,
 }
 
-/// The network of a VM's first NIC.
+/// How a VM's bridge relates to the network of the VM's first NIC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FirstNicNetwork {
     Overlay,
-    /// An external network that the bridge reaches without the switch.
+    /// The VM's first NIC is on an external network, which the bridge reaches without the switch
+    /// process.
     External,
-    /// The VM has left its first network, or that network is external and only the switch reaches
-    /// it.
+    /// The VM was disconnected from its first NIC's network, or that network is external and is
+    /// reachable only through the switch process.
     Elsewhere,
 }
 
-/// `taps` holds the taps of existing VMs. `vxlan` is this host's VXLAN port. `uplinks` holds the
-/// host's bridges by external network name.
+/// Computes the desired kernel network state. `taps` holds the taps of existing VMs. `vxlan` is
+/// this host's VXLAN port. `uplinks` holds the host's bridges by external network name.
 pub fn plan(
     fabric: &Fabric,
     taps: &BTreeSet<String>,
@@ -112,7 +114,8 @@ pub fn plan(
             IpAddr::V4(address) => Some(address),
             IpAddr::V6(_) => None,
         });
-        // Other hosts do not know which local VMs have taps, so they use VXLAN for every local VM.
+        // Add a VXLAN device for the berth networks of all local VMs, even VMs without a tap: other
+        // hosts do not know which VMs have taps, and send to all of them over VXLAN.
         let nics = fabric.state().cables.values().flat_map(|nic_socket| &nic_socket.nics);
         for network in nics.filter_map(|nic| fabric.network_of(nic)).filter(|it| is_overlay(it)) {
             let bridge = plan.bridge(network.number);
@@ -130,9 +133,10 @@ pub fn plan(
         *answers_arp.entry(tap.number).or_insert(true) &= tap.first == FirstNicNetwork::Overlay;
     }
     for bridge in plan.bridges.values_mut() {
-        // A bridge's ARP replies are untagged, so they reach only a VM's first NIC. If any VM on
-        // the bridge lacks such a NIC (a file server, or a VM that left its first network), the
-        // switch answers ARP for the whole bridge.
+        // A bridge's ARP replies have no VLAN tag, so they reach only a VM's first NIC. If any VM
+        // on the bridge has no first NIC on the bridge's network (a file server, or a VM that left
+        // its first network), clear the neighbour entries, so that the switch answers ARP for the
+        // whole bridge.
         if answers_arp.get(&bridge.number) != Some(&true) {
             bridge.neighbours.clear();
         }
@@ -141,7 +145,7 @@ pub fn plan(
             plan.filter.trunks.insert(trunk);
         }
         // The host answers ARP on all its interfaces, so block guest traffic from reaching the host
-        // through these ports.
+        // through the bridge's ports and its veth pair.
         let ports = bridge.ports.keys().cloned();
         plan.filter.sealed.extend(ports.chain([far_name(bridge.number)]));
     }
@@ -181,8 +185,8 @@ impl KernelPlan {
             let port = Port::Uplink { bridge: uplink.clone() };
             bridge.ports.insert(near_name(number), port);
         }
-        // Omit the trunk where possible, because it would receive every broadcast of the external
-        // network.
+        // Add the trunk tap to the switch only if the VM needs it. On an external network, the
+        // trunk would receive every broadcast.
         if uplink.is_none() || nic_socket.nics.len() > 1 {
             bridge.ports.insert(trunk_name(number), Port::Trunk);
         }
@@ -194,7 +198,8 @@ impl KernelPlan {
         self.vms.insert(socket_id.to_owned(), TapBridge { tap, number, first: first_network });
     }
 
-    /// Adds the entries of local NICs, with or without a tap, to the planned bridges.
+    /// Adds forwarding and ARP entries for local NICs, with or without a tap, to the planned
+    /// bridges.
     fn add_local_vms(&mut self, fabric: &Fabric) {
         for (socket_id, nic_socket) in &fabric.state().cables {
             for nic in &nic_socket.nics {
@@ -203,8 +208,8 @@ impl KernelPlan {
                 let Some(bridge) = self.bridges.get_mut(&bridge_name(network.number)) else {
                     continue;
                 };
-                // On an external network, only first NICs with a tap need an entry. All other
-                // members are found by ARP.
+                // On an external network, only the first NIC of a VM with a tap needs a forwarding
+                // entry. All other members are found by ARP.
                 if home.is_none() && !is_overlay(network) {
                     continue;
                 }
@@ -218,8 +223,8 @@ impl KernelPlan {
         }
     }
 
-    /// Adds the entries of VMs on other hosts. `vxlan_peers` lists the hosts that are reachable
-    /// over VXLAN.
+    /// Adds forwarding and ARP entries for VMs on other hosts to the planned bridges. `vxlan_peers`
+    /// lists the hosts that are reachable over VXLAN.
     fn add_remote_vms(
         &mut self,
         fabric: &Fabric,
@@ -231,7 +236,7 @@ impl KernelPlan {
             let bridge =
                 network.and_then(|network| self.bridges.get_mut(&bridge_name(network.number)));
             let Some(bridge) = bridge else { continue };
-            // Local members are handled through their NIC sockets.
+            // Skip VMs on this host, whose entries `add_local_vms` adds.
             let Some((FrameRoute::Host(at), mac)) = fabric.route_to(id, address) else { continue };
             let backing = match vxlan_peers.get(&at) {
                 Some(host) => {
@@ -318,12 +323,14 @@ pub fn vxlan_name(number: u32) -> String {
     format!("bx{number}")
 }
 
-/// The name of the veth end on the network's own bridge.
+/// The name of the veth end on berth's bridge for an external network. The other end is on the
+/// host's bridge.
 pub fn near_name(number: u32) -> String {
     format!("bp{number}")
 }
 
-/// The name of the veth end on the host's bridge.
+/// The name of the veth end on the host's bridge. The other end is on berth's bridge for the
+/// external network.
 pub fn far_name(number: u32) -> String {
     format!("bq{number}")
 }

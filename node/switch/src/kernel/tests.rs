@@ -10,7 +10,7 @@ use smoltcp::wire::{ArpOperation, ArpPacket, ArpRepr, EthernetAddress, Ipv4Packe
 use std::net::Ipv4Addr;
 
 const SUBNET: Subnet = Subnet { address: Ipv4Addr::new(10, 0, 0, 0), prefix: 24 };
-/// Offset of the marker byte in the test frames.
+/// Offset of the payload byte that distinguishes one test frame from another.
 const MARK: usize = 14 + 20;
 
 /// All test networks use the same subnet.

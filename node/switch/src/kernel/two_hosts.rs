@@ -94,7 +94,8 @@ impl Host {
     }
 
     async fn until_dropped(&self, reason: &str) {
-        // The kernel's counters can be read only from inside the host's namespace.
+        // The nftables drop counters can be read only from inside the simulated host's network
+        // namespace.
         move_into_link_name_space(self.namespace.as_fd(), None).unwrap();
         let (datapath, _) = self.switch.as_ref().unwrap();
         let is_dropped = || datapath.counts().dropped.get(reason).is_some_and(|count| *count > 0);
@@ -176,7 +177,8 @@ async fn vxlan_delivers_frames_only_within_their_network() {
     one.send_across('c', 8, &full_frame(2, 6, 5), &two).await;
     assert_eq!(two.receive('e').await, full_frame(2, 6, 5));
 
-    // A second NIC has no tap, so the switch does the final delivery.
+    // The destination is the second NIC of VM `e`, which has no tap of its own, so the switch
+    // process tags and delivers the frame.
     one.send_across('a', 7, &full_frame(2, 5, 6), &two).await;
     assert_eq!(two.receive('e').await, fabric::tagged(&full_frame(2, 5, 6), 1));
 

@@ -7,7 +7,7 @@ use super::{
 
 const MERGED_MAX: usize = u16::MAX as usize;
 
-/// A frame, and the segments that were appended to it.
+/// A TCP frame into which the following segments of its connection are merged.
 pub struct Coalesced {
     /// Space for a `virtio_net_hdr`, then the frame.
     bytes: Vec<u8>,
@@ -64,8 +64,8 @@ impl Coalesced {
         continues
     }
 
-    /// Returns the frame prefixed with a `virtio_net_hdr`, from which the receiver can segment it
-    /// again.
+    /// Returns the merged frame, prefixed with a `virtio_net_hdr` that lets the receiver split it
+    /// into segments again.
     pub fn with_vnet_header(&mut self) -> &[u8] {
         if let Some(layout) = self.merged() {
             let (header, frame) = self.bytes.split_at_mut(VNET_HEADER);
@@ -81,9 +81,9 @@ impl Coalesced {
         &self.bytes
     }
 
-    /// Returns the frame for a NIC without offloads. The frame may exceed the MTU, so the "don't
-    /// fragment" flag is cleared: a guest that routes it must fragment it. IPv6 routers cannot do
-    /// that.
+    /// Returns the merged frame for a NIC without offloads. The frame may exceed the MTU, so the
+    /// IPv4 "don't fragment" flag is cleared: a guest that routes the packet must be able to
+    /// fragment it. IPv6 has no equivalent, because its routers never fragment.
     pub fn plain(&mut self) -> &[u8] {
         let merged = self.merged();
         let frame = &mut self.bytes[VNET_HEADER..];
@@ -113,7 +113,7 @@ fn data_segment(frame: &[u8]) -> Option<Layout> {
     })
 }
 
-/// The sum of the pseudo-header and the TCP header.
+/// The ones' complement sum of the pseudo-header and the TCP header, for the TCP checksum.
 fn headers_sum(layout: Layout, frame: &[u8]) -> u16 {
     add(layout.pseudo_header_sum(frame), sum(&frame[layout.tcp..layout.payload]))
 }

@@ -13,8 +13,8 @@ const PAYLOAD_MAX: u16 = 15_000;
 /// The lengths of the IPv4 and TCP headers, and of the timestamp option.
 const HEADERS: u16 = 40;
 const TIMESTAMPS: u16 = 12;
-/// Smallest MTU for which the MSS is raised. Below it, one segment would become a long burst of
-/// packets.
+/// Smallest MTU for which the TCP maximum segment size is raised. With a smaller MTU, one large
+/// segment would be split into a long burst of packets.
 const MTU_MIN: u16 = 576;
 
 /// Raises the MSS of an IPv4 SYN whose sender accepts packets of `mtu`. Other frames are unchanged.
@@ -24,8 +24,8 @@ pub fn raise_mss(frame: &mut [u8], mtu: u16) {
     let options = &mut frame[tcp + 20..payload];
     let is_full = |at: &usize| mtu >= MTU_MIN && be16(options, *at) >= mtu - HEADERS;
     let Some(at) = find_mss(options).filter(is_full) else { return };
-    // Use a multiple of the packet payload size, because only full packets can be merged again for
-    // the receiver.
+    // Make the MSS a multiple of the payload of one MTU-sized packet, because only full-size
+    // packets can be merged again for the receiver.
     let piece = mtu - HEADERS - TIMESTAMPS;
     let before = sum(options);
     set16(options, at, PAYLOAD_MAX / piece * piece + TIMESTAMPS);
@@ -33,7 +33,8 @@ pub fn raise_mss(frame: &mut [u8], mtu: u16) {
     set16(frame, tcp + CHECKSUM, !add(!be16(frame, tcp + CHECKSUM), change));
 }
 
-/// The offset of the MSS value. `None` if segments are signed, because they cannot be split.
+/// Returns the offset of the MSS value in the TCP options. Returns `None` if the connection uses
+/// TCP-MD5 or TCP-AO, because signed segments cannot be split.
 fn find_mss(options: &[u8]) -> Option<usize> {
     const MD5: u8 = 19;
     const AUTHENTICATION: u8 = 29;

@@ -20,9 +20,11 @@ pub use segment::{
 
 /// The length of a `virtio_net_hdr`, whose fields are little-endian.
 const VNET_HEADER: usize = 10;
-/// The longest read from a tap: the header, a tagged Ethernet header and an IPv6 packet.
+/// The maximum length of one read from a tap: a `virtio_net_hdr`, a VLAN-tagged Ethernet header and
+/// an IPv6 packet.
 pub const READ_MAX: usize = VNET_HEADER + 18 + 40 + u16::MAX as usize;
-/// After this many frames, a reader yields to their receivers and to other readers.
+/// After reading this many frames, a task yields, so that the tasks that deliver the frames and
+/// other readers can run.
 pub const FRAMES_PER_TURN: usize = 32;
 /// Values of the `flags` and `gso_type` fields of a `virtio_net_hdr`.
 const NEEDS_CHECKSUM: u8 = 1;
@@ -67,7 +69,8 @@ impl Layout {
         (tcp + 20..=frame.len()).contains(&payload).then_some(Layout { is_ipv4, ip, tcp, payload })
     }
 
-    /// The offset of the IP length field, and the offset from which it counts.
+    /// Returns the offset of the IP header's length field, and the frame offset from which that
+    /// length is measured.
     fn length_field(self) -> (usize, usize) {
         if self.is_ipv4 { (self.ip + 2, self.ip) } else { (self.ip + 4, self.ip + 40) }
     }

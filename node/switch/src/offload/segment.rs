@@ -21,7 +21,9 @@ pub fn segment(read: &[u8], mut emit: impl FnMut(Vec<u8>)) -> Result<(), DropRea
         GSO_NONE if frame.len() <= FRAME_MAX => {
             let mut frame = frame.to_vec();
             if let Some(start) = start {
-                // The sender is identified by the Ethernet header and its tag, which must not change.
+                // Reject checksum offsets outside the frame or within its first 18 bytes. A
+                // checksum written there would alter the Ethernet header or VLAN tag, which
+                // identify the sender.
                 if start < 18 || start + offset + 2 > frame.len() {
                     return Err(DropReason::Malformed);
                 }
@@ -41,8 +43,9 @@ pub fn segment(read: &[u8], mut emit: impl FnMut(Vec<u8>)) -> Result<(), DropRea
     }
 }
 
-/// Whether a frame is untagged TCP for the gateway, which needs neither segmentation nor a
-/// checksum. Tagged frames are excluded, because the switch enforces the rate limits of their NICs.
+/// Whether a frame is untagged TCP for the gateway. Such a frame needs neither segmentation nor a
+/// checksum, because the gateway terminates the connection. VLAN-tagged frames are excluded,
+/// because the switch enforces the rate limits of their NICs.
 pub fn is_tcp_for_gateway(frame: &[u8]) -> bool {
     frame.starts_with(&GATEWAY_MAC) && Layout::of(frame, None).is_some_and(|it| it.ip == 14)
 }
@@ -59,7 +62,8 @@ pub fn segment_tcp(frame: &[u8], size: usize, emit: impl FnMut(Vec<u8>)) -> Resu
     split(frame, Layout::of(frame, None).ok_or(DropReason::Malformed)?, size, emit)
 }
 
-/// Splits a TCP frame that exceeds `mtu`. Any other frame of an ordinary length is emitted unchanged.
+/// Splits a TCP frame that exceeds `mtu`. Any other frame is emitted unchanged, or rejected if it
+/// is longer than [`FRAME_MAX`].
 pub fn fit(frame: &[u8], mtu: u16, mut emit: impl FnMut(Vec<u8>)) -> Result<(), DropReason> {
     let mtu = usize::from(mtu);
     match Layout::of(frame, None).filter(|it| frame.len() - it.ip > mtu) {
@@ -117,6 +121,6 @@ fn split(
 /// pseudo-header.
 fn complete_checksum(frame: &mut [u8], start: usize, offset: usize) {
     let checksum = !sum(&frame[start..]);
-    // In UDP, zero means that there is no checksum.
+    // Write a zero checksum as 0xffff, because in UDP zero means that there is no checksum.
     set16(frame, start + offset, if checksum == 0 { 0xffff } else { checksum });
 }

@@ -78,7 +78,8 @@ proptest! {
 
 #[test]
 fn segments_with_different_headers_are_not_merged() {
-    // The IPv4 ID and the checksums may differ.
+    // `free` lists the header bytes in which two segments may differ and still be merged: the IPv4
+    // ID and the checksums.
     for (is_ipv4, free) in [(true, vec![18, 19, 24, 25, 50, 51]), (false, vec![70, 71])] {
         let frames = stream(is_ipv4, &[7; 200], 100);
         let merges = |at: &usize| {

@@ -45,12 +45,12 @@ const HEADER_SIZE: usize = 20;
 const ENCRYPTION_OVERHEAD: usize = 32;
 /// Timer interval. The WireGuard library counts its timers in quarters of a second.
 const TIMER_PERIOD: Duration = Duration::from_millis(250);
-/// Rate limit on handshake initiations per second, from all senders together. Above this rate, a
-/// sender must prove that it can receive at its source address. Each initiation costs a quarter of
-/// a millisecond.
+/// Maximum WireGuard handshake initiations processed per second, from all senders together. Above
+/// this rate, a sender must first prove that it can receive at its source address. Each initiation
+/// takes a quarter of a millisecond to process.
 const HANDSHAKES_PER_SECOND: u64 = 500;
-/// For this long after a handshake, an unreadable message does not trigger a new handshake, because
-/// its source address may be spoofed.
+/// For this long after a handshake with a peer, a message from that peer's address for an unknown
+/// session does not trigger a new handshake, because the address may be spoofed.
 const HANDSHAKE_COOLDOWN: Duration = Duration::from_secs(10);
 
 pub struct Tunnel {
@@ -123,8 +123,8 @@ impl Tunnel {
         from: SocketAddr,
         datagram: &[u8],
     ) -> Option<(SwitchAddress, [u8; 16], Vec<u8>)> {
-        // The upper three bytes of a session index identify the peer, and the lowest byte counts
-        // its sessions.
+        // The upper three bytes of a WireGuard session index are the peer's number. The lowest byte
+        // counts that peer's sessions.
         let number = |index: u32| index >> 8;
         let packet = Tunn::parse_incoming_packet(datagram).ok()?;
         let is_initiation = matches!(packet, Packet::HandshakeInit(_));
@@ -156,7 +156,8 @@ impl Tunnel {
             }
         };
         if is_initiation {
-            // The initiator sends the first message of the new session.
+            // Do not send queued frames yet: in WireGuard, the peer that initiated the handshake
+            // sends the first data message of the new session.
             return None;
         }
         // A handshake may have just completed, so send any queued frames.
@@ -168,8 +169,8 @@ impl Tunnel {
         received.map(|(network, frame)| (peer.at, network, frame))
     }
 
-    /// Starts a handshake with a peer that uses an unknown session. Such a session predates this
-    /// switch process.
+    /// Starts a handshake with a peer that sent data in an unknown WireGuard session, which happens
+    /// after this switch has restarted.
     fn start_handshake(&self, peers: &mut Peers, from: SocketAddr) {
         let Some(peer) = peers.at(from) else { return };
         if peer.tunnel.time_since_last_handshake().is_some_and(|since| since < HANDSHAKE_COOLDOWN) {
@@ -180,8 +181,8 @@ impl Tunnel {
         self.transmit(peer.at, initiation);
     }
 
-    /// Returns the public key of the sender of a handshake initiation. The sender must prove that
-    /// it knows our public key before any expensive work is done.
+    /// Returns the public key of the sender of a WireGuard handshake initiation. The expensive key
+    /// computation runs only after the sender has proved that it knows this switch's public key.
     fn initiator_key(&self, from: SocketAddr, datagram: &[u8]) -> Option<[u8; 32]> {
         let mut buffer = [0; BUFFER_SIZE];
         match self.rate_limiter.verify_packet(Some(from.ip()), datagram, &mut buffer) {

@@ -7,8 +7,8 @@ use boringtun::x25519::{PublicKey, StaticSecret};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-/// Peer numbers have three bytes. The fourth byte of a session index counts the sessions of one
-/// peer.
+/// The count of possible peer numbers. A peer's number fills three bytes of a WireGuard session
+/// index, and the fourth byte counts that peer's sessions.
 const NUMBERS: u32 = 1 << 24;
 
 pub struct Peers {
@@ -23,8 +23,8 @@ pub struct Peers {
 }
 
 pub struct Peer {
-    /// Messages are always sent to this address, regardless of the source address of received
-    /// messages.
+    /// The peer's configured address. Messages to the peer always go there, even if its messages
+    /// arrive from another address.
     pub at: SwitchAddress,
     pub tunnel: Tunn,
 }

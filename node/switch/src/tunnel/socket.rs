@@ -31,7 +31,8 @@ pub struct BatchSocket {
     buffer: Mutex<Vec<u8>>,
 }
 
-/// Datagrams of one size. The last may be shorter.
+/// Datagrams to or from one peer, stored back to back. All have the same size, except that the last
+/// may be shorter.
 struct Batch<B> {
     peer: SocketAddr,
     size: usize,
@@ -83,7 +84,8 @@ impl BatchSocket {
             let is_burst = batch.bytes.len() > 4 * batch.size;
             *lock(&self.incoming) = Some(batch);
             if is_burst {
-                // Lets the receivers of the previous burst drain their queues.
+                // Yield before returning a new burst of datagrams, so that the tasks that deliver
+                // the previous burst can drain their queues.
                 tokio::task::yield_now().await;
             }
         }
@@ -119,7 +121,8 @@ impl BatchSocket {
         {
             return;
         }
-        // GSO fails if the datagrams must be fragmented, or if the interface cannot compute checksums.
+        // Send the datagrams one by one if GSO was not used or failed. It fails if they must be
+        // fragmented, or if the interface cannot compute checksums.
         for datagram in bytes.chunks(size) {
             let _lost = send(datagram, &[]);
         }

@@ -52,7 +52,8 @@ async fn timers_retry_unanswered_handshake() {
     let peer = SwitchAddress { address: silent.local_addr().unwrap(), key: [9; 32] };
     tunnel.set_peers([peer].into());
     let mut datagram = [0; BUFFER_SIZE];
-    // Send only once: each send may start a handshake, and the retries must come from the timers.
+    // Send only one frame. Each send may start a handshake, and this test must show that the
+    // tunnel's timers retry the handshake.
     tunnel.send(&peer, NETWORK, b"once");
     for _ in 0..3 {
         let received = tokio::time::timeout(WAIT_TIMEOUT, silent.recv(&mut datagram));
@@ -81,7 +82,8 @@ async fn peer_with_stale_session_reaches_restarted_switch() {
             }
         }
     };
-    // The WireGuard library would recover by itself, but only after fifteen seconds of silence.
+    // Keep this timeout below fifteen seconds, after which the WireGuard library would start a new
+    // handshake by itself.
     let received = tokio::time::timeout(HANDSHAKE_COOLDOWN, receiving)
         .await
         .expect("the restarted switch starts a handshake with the sender");

@@ -47,8 +47,9 @@ impl BackupStore {
         if self.clear(&folder, since, is_target).await? == 0 { Err(not_found()) } else { Ok(()) }
     }
 
-    /// Applies retention to the backups in the same series as the backup `name`. Keeps `older`
-    /// earlier backups of this volume, and all backups of a previous volume with the same name.
+    /// Deletes old backups in the series of the backup `name`, such as `nightly`. Keeps the newest
+    /// `older` backups of this volume that precede `name`, and all backups of a previous volume
+    /// with the same name.
     pub(super) async fn retain(
         &self,
         folder: &Path,
@@ -69,9 +70,10 @@ impl BackupStore {
         self.clear(folder, since, is_surplus).await.map(drop)
     }
 
-    /// Deletes the backups for which `is_surplus` holds, which is called newest first, and then the
-    /// unreferenced chunks. Chunks written after `since` are kept, because they may belong to a
-    /// backup that has no manifest yet. Returns the number of deleted backups.
+    /// Calls `is_surplus` for each backup, newest first, and deletes the backups that it selects.
+    /// Then deletes the chunks that no backup refers to. Chunks written after `since` are kept,
+    /// because they may belong to a backup that has no manifest yet. Returns the number of deleted
+    /// backups.
     async fn clear(
         &self,
         folder: &Path,
@@ -96,7 +98,8 @@ impl BackupStore {
         self.delete(surplus).await?;
         self.delete(unreferenced.keys().map(|digest| chunk_path(folder, *digest)).collect())
             .await?;
-        // Delete the corruption markers last, so that no corrupt chunk outlives its marker.
+        // Delete the files that mark chunks as corrupt after the chunks, so that an interruption
+        // never leaves a corrupt chunk unmarked.
         let markers = marked.into_iter().filter(|digest| unreferenced.contains_key(digest));
         self.delete(markers.map(|digest| marker_path(folder, digest)).collect()).await?;
         Ok(count)
@@ -106,8 +109,8 @@ impl BackupStore {
     pub(super) async fn delete(&self, paths: Vec<Path>) -> Result<(), String> {
         let Some(bucket) = &self.bucket else { return self.delete_in_bulk(paths).await };
         if !bucket.lacks_bulk_delete.load(Ordering::Relaxed) {
-            // Fall back on any error, because servers that lack `DeleteObjects` refuse it with many
-            // different statuses.
+            // After any error, fall back to deleting objects one by one: S3 servers that lack
+            // `DeleteObjects` refuse it with many different statuses.
             let Err(error) = self.delete_in_bulk(paths.clone()).await else { return Ok(()) };
             tracing::info!(error, "DeleteObjects failed; deleting objects one by one");
         }

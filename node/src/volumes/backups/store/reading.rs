@@ -132,8 +132,8 @@ impl BackupStore {
             Ok(Some(packed)) => packed,
             Ok(None) => return Ok(ChunkStatus::Missing),
             Err(error) => {
-                // On S3, only a permission error concerns this chunk. Any other error is a failure
-                // of the server.
+                // On S3, only a permission error means that this particular chunk is unreadable.
+                // Any other error is a failure of the server.
                 let is_denied = matches!(error, Error::PermissionDenied { .. });
                 let error = self.describe_error(&error);
                 let is_local = self.directory.is_some();

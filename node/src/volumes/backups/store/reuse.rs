@@ -23,9 +23,10 @@ pub struct Reuse {
 
 #[derive(Default)]
 struct ReuseState {
-    /// Chunks that are in the listing and not known to be bad.
+    /// Chunks that the backup store lists and that are not known to be unreadable or corrupt.
     listed: BTreeSet<Digest>,
-    /// Chunks that were probed successfully, have been uploaded, or are being uploaded.
+    /// Chunks that the new backup may refer to: a test read succeeded, or they have been or are
+    /// being uploaded.
     good: BTreeSet<Digest>,
     /// Chunks that were found unreadable or corrupt, whether or not they have been replaced since.
     bad: BTreeSet<Digest>,
@@ -51,8 +52,8 @@ impl Reuse {
         }
         let path = chunk_path(&self.folder, digest);
         let first_byte = GetOptions { range: Some((0..1).into()), ..GetOptions::default() };
-        // Any failure marks the chunk as unreadable. If the whole store is failing, the chunk's
-        // upload reports the error.
+        // If this one-byte read fails for any reason, the chunk is uploaded again. If the whole
+        // backup store is failing, that upload reports the error.
         let probe = async { self.store.objects.get_opts(&path, first_byte).await?.bytes().await };
         let is_readable = probe.await.is_ok();
         let mut state = self.state();
@@ -70,8 +71,8 @@ impl Reuse {
         !self.is_usable(digest).await && self.state().good.insert(digest)
     }
 
-    /// Returns the number of bad chunks that were replaced, and the corruption markers that have
-    /// become obsolete.
+    /// Returns the number of unreadable or corrupt chunks that this backup uploaded again, and the
+    /// paths of the files that still mark repaired chunks as corrupt.
     pub fn replaced(&self) -> (usize, Vec<Path>) {
         let state = self.state();
         let obsolete = self.marked.intersection(&state.good);

@@ -16,13 +16,13 @@ use std::io;
 use std::sync::Arc;
 use tokio::task::JoinSet;
 
-/// Maximum number of stored chunks that are probed concurrently.
+/// Maximum number of stored chunks that are checked for readability at the same time.
 const PROBES: usize = 32;
 
 impl BackupStore {
-    /// Creates the backup `name` from `export`. `base` is an existing backup, and `export` reports
-    /// the changes since then. Retention keeps `keep` backups of the series, or all of them if
-    /// `keep` is 0.
+    /// Creates the backup `name` from `export`. If `base` names an existing backup, `export`
+    /// reports the changes since that backup. Afterwards keeps only the newest `keep` backups of
+    /// the same series, such as `nightly`, or all of them if `keep` is 0.
     pub async fn save(
         &self,
         volume: &Volume,
@@ -35,7 +35,8 @@ impl BackupStore {
         self.save_with_warnings(volume, name, base, export, keep, client).await.map(drop)
     }
 
-    /// Like [`Self::save`], but also returns warnings for the owner about a backup that succeeded.
+    /// Like [`Self::save`], but also returns warnings for the volume's owner about problems that
+    /// did not fail the backup.
     pub async fn save_with_warnings(
         &self,
         volume: &Volume,
@@ -62,7 +63,7 @@ impl BackupStore {
             if let (Some(older), Some(job)) = (keep.checked_sub(1), &volume.job)
                 && let Err(error) = self.retain(&folder, volume, name, older, job.since).await
             {
-                // The next backup retries the deletion.
+                // Only warn, because the next backup tries again to delete the old backups.
                 warnings.push(format!("old backups were not deleted: {error}"));
             }
             for warning in &warnings {
@@ -83,8 +84,8 @@ impl BackupStore {
         export: &mut dyn DiskExport,
         client: &JobClient,
     ) -> Result<Arc<Reuse>, String> {
-        // Fail early if the directory is missing, for example because it is not mounted. The writes
-        // below would recreate it.
+        // Fail early if the backup store's directory is missing, for example because it is not
+        // mounted. The writes below would recreate the directory.
         self.sync().await?;
         self.remove_drafts(folder).await?;
         let mut chunks = match base {

@@ -73,7 +73,8 @@ impl DiskExport for Disk {
     }
 }
 
-/// Returns a volume whose job started later than every object in the store was written.
+/// Returns a volume whose job has the maximum start time, so that every object in the backup store
+/// is older than the job.
 fn volume() -> Volume {
     let job = VolumeJob {
         work: VolumeWork::DropSnapshot { name: String::new() },

@@ -25,7 +25,8 @@ pub struct Bucket {
     pub puts_left: usize,
     /// Number of upcoming requests that fail with status 500.
     pub failures_left: usize,
-    /// Keys that are listed but cannot be read until they are written again.
+    /// Keys of archived objects, which appear in listings but cannot be read until they are written
+    /// again.
     pub archived: BTreeSet<String>,
     /// The error status to return for each unsupported method.
     pub unsupported: BTreeMap<&'static str, u16>,

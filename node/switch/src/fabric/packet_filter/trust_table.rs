@@ -2,7 +2,8 @@
 
 use berth_model::Trust;
 
-/// The connections allowed when every NIC on the network has this level. Replies always pass.
+/// The connections that are allowed when every NIC on the network has one given trust level.
+/// Replies always pass.
 #[derive(Clone, Copy, Debug)]
 pub struct TrustLevelRow {
     pub trust: Trust,
@@ -14,8 +15,8 @@ pub struct TrustLevelRow {
     pub peer_at_port: bool,
     /// The outside may connect to a published port of the guest.
     pub outside_at_port: bool,
-    /// The outside may connect to an unpublished port. Only container networks have a route for
-    /// this.
+    /// Outside machines may connect to an unpublished port of the guest. This is possible only on
+    /// container networks, where guests have their own external addresses.
     pub outside: bool,
 }
 

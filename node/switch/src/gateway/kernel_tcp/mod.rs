@@ -27,16 +27,17 @@ use tokio::io::Interest;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::{Instant, Interval, interval_at, sleep, sleep_until, timeout_at};
 
-/// How long a socket's last segment may take to leave the tap.
+/// Time allowed for a closing connection's last TCP segment to pass from the kernel socket through
+/// the tap device to the guest.
 const LINGER: Duration = Duration::from_secs(1);
 
-/// A flow's socket, before the handshake.
+/// The kernel socket that will terminate a guest's TCP connection, before the TCP handshake.
 pub struct KernelSocket {
     socket: TcpSocket,
     translation: Translation,
 }
 
-/// Moves a flow's packets to its socket.
+/// Feeds the guest's packets of one TCP connection to the kernel socket that terminates it.
 struct Input {
     flow: FlowHandle,
     translation: Translation,
@@ -54,7 +55,8 @@ enum Event {
 /// The reason that a connection did not close cleanly.
 enum Failure {
     Reset,
-    /// The guest was removed, or another gateway took over the flow and must not see a reset.
+    /// The guest was removed, or another gateway took over the flow. No TCP reset may be sent to
+    /// the guest.
     Removed,
 }
 
@@ -65,7 +67,8 @@ impl From<io::Error> for Failure {
 }
 
 impl KernelSocket {
-    /// `None` if the flow has to use the user-space stack.
+    /// Creates the kernel socket for a flow. Returns `None` if the flow has to use the user-space
+    /// TCP stack.
     pub fn open(flow: &mut FlowHandle) -> Option<KernelSocket> {
         let stack = flow.flows().kernel_stack(&flow.flow)?;
         flow.allowance.add_file()?;
@@ -79,7 +82,7 @@ impl KernelSocket {
         Some(KernelSocket { socket, translation })
     }
 
-    /// Relays until both directions have ended.
+    /// Relays data between the guest and `remote` until both directions are closed.
     pub async fn relay(self, flow: FlowHandle, initiator: Initiator, remote: TcpStream) {
         let KernelSocket { socket, translation } = self;
         let probes = interval_at(Instant::now() + KEEP_ALIVE, KEEP_ALIVE);
@@ -113,11 +116,13 @@ impl Input {
         let mut deadline = Instant::now() + GUEST_TIMEOUT;
         loop {
             tokio::select! {
-                // The socket must listen before the SYN arrives.
+                // Poll `connected` first, so that the socket is listening before `next` passes it
+                // the guest's SYN.
                 biased;
                 connected = &mut connected => return Ok(connected?),
                 () = sleep_until(deadline) => return Err(Failure::Reset),
-                // A listener does not report a handshake that is reset, as in a port scan.
+                // `accept` never returns if the guest resets the handshake, as a port scan does, so
+                // shorten the deadline after a reset.
                 event = self.next() => if event? == Event::Reset {
                     deadline = deadline.min(Instant::now() + LINGER);
                 },
@@ -138,8 +143,8 @@ impl Input {
                 copied = &mut copying => break copied,
                 event = self.next() => event?,
             };
-            // A pending reset is normally reported by a read, but no read may be in progress. Poll
-            // the socket error instead.
+            // A TCP reset from the guest normally fails a read, but `copy` may not be reading from
+            // the guest. In those cases, check the socket's pending error directly.
             let is_unread =
                 event == Event::Tick || (event == Event::Reset && guest_has_ended.get());
             if is_unread && guest.take_error()?.is_some() {
@@ -147,7 +152,8 @@ impl Input {
             }
         };
         if copied.is_err() {
-            // A server may send an error response and then reset the connection.
+            // A server may send an error response and then reset the connection, so wait briefly
+            // for the guest to acknowledge that response before passing on the reset.
             let deadline = Instant::now() + LINGER;
             while has_unacknowledged_data(&guest)
                 && let Ok(event) = timeout_at(deadline, self.next()).await
@@ -190,7 +196,8 @@ fn has_unacknowledged_data(socket: &TcpStream) -> bool {
     socket.peer_addr().is_ok() && length.is_ok_and(|length| length > 0)
 }
 
-/// Copies one direction, at most `size` bytes at a time, and then shuts it down.
+/// Copies data from `from` to `to`, at most `size` bytes at a time. At end of stream, shuts down
+/// the write half of `to`.
 async fn copy(from: &TcpStream, to: &TcpStream, size: usize) -> io::Result<()> {
     let mut buffer = Vec::with_capacity(size);
     loop {

@@ -24,9 +24,11 @@ use tokio::net::TcpSocket;
 const CURRENT_NAMESPACE: &str = "/proc/thread-self/ns/net";
 const TAP: &str = "guests";
 const TAP_ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 168, 0, 1);
-/// The address of every guest in the namespace.
+/// The address to which every guest's address is translated in the gateway's private network
+/// namespace.
 pub const GUEST: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 168, 0, 2)), 1024);
-/// Start of the local /8. Flows are assigned its first [`ADDRESSES`] addresses round-robin.
+/// First address of the /8 that is local to the gateway's private network namespace. Each flow's
+/// socket is bound to one of the first [`ADDRESSES`] addresses, assigned round-robin.
 const FIRST_LOCAL: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
 const ADDRESSES: u32 = 16_000_000;
 /// The length of a TCP header without options.
@@ -44,24 +46,27 @@ pub struct KernelStack {
 #[derive(Default)]
 struct Table {
     next: u32,
-    /// Flows by local address, each with the last TCP header sent to the guest.
+    /// Flows by the address of their kernel socket, each with the last TCP header sent to the
+    /// guest.
     flows: HashMap<IpAddr, (Flow, Option<[u8; HEADER]>)>,
 }
 
-/// The address translation of one flow. After it is dropped, the socket's segments do not reach the
-/// guest.
+/// Translates addresses between a guest's flow and the kernel socket that terminates it. After this
+/// value is dropped, the socket's TCP segments no longer reach the guest.
 pub struct Translation {
     stack: Arc<KernelStack>,
-    /// The translated flow, oriented for building packets to the socket.
+    /// The flow with its translated addresses, used to build packets for the kernel socket: `guest`
+    /// holds the socket's address, and `remote` holds [`GUEST`].
     inward: Flow,
 }
 
 impl KernelStack {
-    /// Needs CAP_SYS_ADMIN and CAP_NET_ADMIN.
+    /// Creates the private network namespace and its tap device. Needs CAP_SYS_ADMIN and
+    /// CAP_NET_ADMIN.
     pub async fn open(datapath: &Arc<Datapath>) -> io::Result<Arc<KernelStack>> {
         let host_namespace = File::open(CURRENT_NAMESPACE)?;
-        // Check `setns` first: a process in a user namespace may be able to leave its network
-        // namespace but not to return.
+        // Before leaving the host's network namespace, check that `setns` can re-enter it. A
+        // process in a user namespace may be able to leave but not to return.
         move_into_link_name_space(host_namespace.as_fd(), None)?;
         // SAFETY: `unshare` is unsafe only for the file descriptor table, which stays shared.
         #[expect(unsafe_code, reason = "rustix has no safe unshare")]
@@ -70,8 +75,8 @@ impl KernelStack {
         }
         let (namespace, tap, socket, (connection, netlink, _)) =
             then_return(&host_namespace, || {
-                // Retransmit for eight hours, so that a paused VM keeps connections with data in
-                // flight.
+                // Retransmit for eight hours, so that a connection with unacknowledged data
+                // survives while its VM is paused.
                 std::fs::write("/proc/sys/net/ipv4/tcp_retries2", "255")?;
                 let (namespace, tap) = (File::open(CURRENT_NAMESPACE)?, Trunk::with_offloads(TAP)?);
                 Ok((namespace, Arc::new(tap), TcpSocket::new_v4()?, rtnetlink::new_connection()?))
@@ -97,7 +102,8 @@ impl KernelStack {
         }))
     }
 
-    /// A socket in the namespace, bound to a new address for `flow`.
+    /// Creates a TCP socket in the private network namespace, bound to an address that is allocated
+    /// for `flow`.
     pub fn socket(self: &Arc<Self>, flow: Flow) -> io::Result<(TcpSocket, Translation)> {
         move_into_link_name_space(self.namespace.as_fd(), None)?;
         let socket = then_return(&self.host_namespace, TcpSocket::new_v4)?;
@@ -108,7 +114,8 @@ impl KernelStack {
         Ok((socket, translation))
     }
 
-    /// Sends a frame from the tap to its guest, and returns the number of segments.
+    /// Sends a TCP frame that was read from the tap device to the guest of its flow. Returns the
+    /// number of segments into which the frame was split.
     fn deliver(&self, read: &[u8]) -> Option<usize> {
         let (frame, segment_size) = offload::without_vnet_header(read)?;
         let packet = smoltcp::wire::Ipv4Packet::new_checked(fabric::packet(frame)?).ok()?;
@@ -152,7 +159,8 @@ impl Table {
             let address = Ipv4Addr::from_bits(FIRST_LOCAL.to_bits() + self.next).into();
             if let Entry::Vacant(vacant) = self.flows.entry(address) {
                 vacant.insert((flow, None));
-                // Vary the port too, because `bind` scans all sockets that share a port.
+                // Give each socket a different port as well as a different address, because `bind`
+                // is slow when many sockets share a port: it scans them all.
                 return SocketAddr::new(address, self.next as u16 | 0x8000);
             }
         }
@@ -160,7 +168,8 @@ impl Table {
 }
 
 impl Translation {
-    /// Passes packets of the guest to the socket. Merging them saves acknowledgements.
+    /// Passes the guest's TCP packets to the kernel socket. Consecutive packets are merged, so that
+    /// the kernel sends fewer acknowledgements.
     pub fn input(&self, packets: impl Iterator<Item = Vec<u8>>) {
         let mut frames =
             packets.filter_map(|it| translated(&self.inward, packets::content(&it)?)).peekable();
@@ -171,8 +180,9 @@ impl Translation {
         }
     }
 
-    /// Sends an old sequence number, which the guest answers with an acknowledgement or a reset.
-    /// Unlike the kernel's keepalive, this also works while retransmissions are backing off.
+    /// Sends the guest a keepalive probe: a segment with an old sequence number, which the guest
+    /// answers with an acknowledgement or a reset. Unlike the kernel's keepalive, this also works
+    /// while retransmissions are backing off.
     pub fn probe(&self) {
         let known = self.stack.table().flows.get(&self.inward.guest.ip()).copied();
         let Some((flow, Some(mut header))) = known else { return };
@@ -193,7 +203,8 @@ impl Drop for Translation {
     }
 }
 
-/// A frame with the TCP segment, from `flow.remote` to `flow.guest`.
+/// Wraps a TCP segment in a frame from `flow.remote` to `flow.guest`, rewriting its ports and
+/// checksum.
 fn translated(flow: &Flow, segment: &[u8]) -> Option<Vec<u8>> {
     TcpPacket::new_checked(segment).ok()?;
     let packet = packets::packet(flow, IpProtocol::Tcp, segment.len(), |buffer| {
@@ -207,11 +218,12 @@ fn translated(flow: &Flow, segment: &[u8]) -> Option<Vec<u8>> {
     Some(frame)
 }
 
-/// Runs `work`, then moves this thread to `namespace`.
+/// Runs `work`, then moves this thread back to the network namespace `namespace`.
 fn then_return<T>(namespace: &File, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     let result = work();
     if let Err(error) = move_into_link_name_space(namespace.as_fd(), None) {
-        // In the wrong namespace, outbound connections would reach the sockets of other tenants.
+        // Abort: if this thread stayed in the gateway's private network namespace, a guest's
+        // outbound connections would reach the sockets of other tenants.
         tracing::error!(%error, "cannot return to the host's network namespace");
         std::process::abort();
     }

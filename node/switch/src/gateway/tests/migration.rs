@@ -99,7 +99,7 @@ impl Cell {
             at,
             alone: false,
         };
-        // The host that has the NIC socket is updated first.
+        // Apply the new state first on the host where the guest now runs.
         for index in [number, 1 - number] {
             let mut state = state();
             if index != number {
@@ -200,7 +200,8 @@ async fn udp_flow_keeps_source_address_after_migration() {
         let received = timeout(WAIT_TIMEOUT, peer.recv_from(&mut [0; 16])).await.unwrap();
         seen.push(received.unwrap().1);
         cell.migrate();
-        // The flow is idle, so only a flow notice can create the return path.
+        // The flow is idle, so the new host can learn that the old gateway still owns it only from
+        // that gateway's announcement.
         let announced = async {
             while cell.hosts[1].gateway.return_paths.host(&flow).is_none() {
                 sleep(POLL_INTERVAL).await;

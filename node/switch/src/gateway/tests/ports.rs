@@ -23,7 +23,7 @@ fn target() -> PortTarget {
     }
 }
 
-/// A port of loopback that stays free for this test while the socket lives.
+/// Reserves a loopback port. Other tests cannot take the port while the returned socket lives.
 pub(super) fn free_port() -> (tokio::net::TcpSocket, u16) {
     let (reserved, address) = berth_node_base::testing::reserved_port();
     (reserved, address.port())
@@ -206,7 +206,7 @@ async fn udp_replies_come_from_address_that_client_used() {
         let client = tokio::net::UdpSocket::bind(own).await.unwrap();
         client.connect((destination, port)).await.unwrap();
         let packet = loop {
-            // The listener may not be bound yet.
+            // Ignore send errors and retry, because the published port may not be bound yet.
             let _refused = client.send(b"question").await;
             if let Ok(Some((_, _, packet))) = timeout(POLL_INTERVAL, packets.recv()).await {
                 break packet;
@@ -219,7 +219,8 @@ async fn udp_replies_come_from_address_that_client_used() {
         gateway.receive(Origin::NicSocket(SOCKET_ID.into()), NETWORK, &answer);
         let mut received = [0; 16];
         let length = loop {
-            // The socket may still report ECONNREFUSED for the first datagrams.
+            // Retry, because the socket may still report ECONNREFUSED for datagrams sent before the
+            // published port was bound.
             if let Ok(length) = timeout(WAIT_TIMEOUT, client.recv(&mut received)).await.unwrap() {
                 break length;
             }
@@ -240,7 +241,8 @@ async fn guest_sees_client_address_when_replies_are_routable() {
     };
     let first = open_flow("203.0.113.9:4000");
     assert_eq!(first.flow.remote, "203.0.113.9:4000".parse().unwrap());
-    // A second flow from this client endpoint, as through another published port of the guest.
+    // A second flow from the same client address and port, as if through another published port of
+    // the guest, must use the gateway's address as its source.
     let second = open_flow("203.0.113.9:4000");
     assert_eq!(second.flow.remote.ip(), GATEWAY);
     for near in ["127.0.0.1:4000", "172.18.0.9:4000"] {

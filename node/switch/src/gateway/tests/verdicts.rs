@@ -127,8 +127,8 @@ fn spoofed_ipv6_source_is_refused() {
     let rules = GatewayRules::new(&Fabric::new(state, Some(host(1))), false);
     let mut flow = flow(FlowProtocol::Tcp, "[2001:db8::9]:443");
     assert_eq!(rules.decide(SOCKET_ID, &flow, |_| false), FlowVerdict::Outside);
-    // The prefix is wrong, but the last four bytes are the guest's, so replies would reach the
-    // guest.
+    // A spoofed source address: the prefix is wrong, but the last four bytes are the guest's, so
+    // replies would still reach the guest.
     flow.guest = "[fd00:2::ac12:2]:40000".parse().unwrap();
     assert_eq!(rules.decide(SOCKET_ID, &flow, |_| false), FlowVerdict::Refused);
 }

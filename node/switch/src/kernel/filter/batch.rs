@@ -21,8 +21,8 @@ use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_NETFILTER};
 use rustix::net::sockopt::{set_socket_send_buffer_size, set_socket_send_buffer_size_force};
 use std::io;
 
-/// The name of both tables: the bridge table for frames and the inet table for packets to this
-/// host.
+/// The name of both of berth's nftables tables: the bridge table, which filters bridged frames, and
+/// the inet table, which filters packets to this host.
 const TABLE: &str = "berth";
 /// Maximum set elements per message, so that the list fits the 16-bit length of a netlink
 /// attribute.
@@ -62,8 +62,8 @@ pub fn delete_tables() -> Vec<NftMessage> {
 }
 
 pub fn set(set: &Set) -> NftMessage {
-    // The set id is a constant. It matters only to rules that refer to a set of the same batch by
-    // id, and berth's rules use names.
+    // Every nftables set gets the same id, 1. Ids matter only to rules that refer to a set by id,
+    // and berth's rules refer to sets by name.
     let mut attributes = vec![
         SetAttribute::Table(TABLE.to_owned()),
         SetAttribute::Name(set.name.to_owned()),
@@ -109,7 +109,7 @@ pub fn chain(chain: &Chain) -> NftMessage {
     request(chain.family, NLM_F_CREATE, NfTablesMessage::NewChain(ChainMessage { attributes }))
 }
 
-/// Removes the rules of all chains in both tables.
+/// Removes the rules of all chains in berth's two nftables tables.
 pub fn flush_rules() -> Vec<NftMessage> {
     let rules = |family| {
         let attributes = vec![RuleAttribute::Table(TABLE.to_owned())];
@@ -218,7 +218,8 @@ fn value(bytes: &[u8]) -> DefaultNla {
     DefaultNla::new(VALUE, bytes.to_vec())
 }
 
-/// Describes the field lengths of a concatenated key. The kernel looks up ranges field by field.
+/// Encodes the length of each field of a concatenated set key. The kernel needs these lengths to
+/// match ranges field by field.
 fn fields(key: &[NftKeyType]) -> Vec<DefaultNla> {
     const FIELD: u16 = 1;
     const LENGTH: u16 = 1;
@@ -269,11 +270,13 @@ impl NftSocket {
         let mut socket = Socket::new(NETLINK_NETFILTER)?;
         socket.bind_auto()?;
         socket.connect(&SocketAddr::new(0, 0))?;
-        // Without this option, each error echoes the entire request.
+        // Without `NETLINK_CAP_ACK`, each error response from the kernel contains a copy of the
+        // entire request.
         socket.set_cap_ack(true)?;
         if set_socket_send_buffer_size_force(&socket, BATCH_MAX).is_err() {
-            // `SO_SNDBUFFORCE` is not permitted in a user namespace. A smaller buffer suffices
-            // there, because such a host has few VMs.
+            // `SO_SNDBUFFORCE` is not permitted in a user namespace, so accept the buffer size that
+            // `SO_SNDBUF` allows. A host that runs in a user namespace has few VMs, so its batches
+            // are small.
             set_socket_send_buffer_size(&socket, BATCH_MAX)?;
         }
         Ok(NftSocket { socket, sequence: 0 })
@@ -305,7 +308,7 @@ impl NftSocket {
         }
     }
 
-    /// Whether both tables exist in the kernel.
+    /// Whether berth's bridge and inet tables both exist in nftables.
     pub fn has_tables(&mut self) -> io::Result<bool> {
         for family in [BRIDGE, HOST] {
             let attributes = vec![TableAttribute::Name(TABLE.to_owned())];
@@ -319,7 +322,7 @@ impl NftSocket {
         Ok(true)
     }
 
-    /// Returns the raw netlink attributes of each rule in both tables.
+    /// Returns the raw netlink attributes of each rule in berth's two nftables tables.
     pub fn rules(&mut self) -> io::Result<Vec<Vec<u8>>> {
         let mut rules = Vec::new();
         for family in [BRIDGE, HOST] {

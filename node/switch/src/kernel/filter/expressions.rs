@@ -15,16 +15,16 @@ use netlink_packet_netfilter::nftables::{
     Operator, Payload, Register, Verdict, VerdictAttribute,
 };
 
-/// Payload bases: the headers that offsets are relative to.
+/// nftables payload bases: each selects the header from which a field's offset is measured.
 const LINK: u32 = 0;
 const NETWORK: u32 = 1;
 const TRANSPORT: u32 = 2;
-/// The first of the 16 four-byte registers.
+/// The number of the first of nftables' 16 four-byte registers.
 const NFT_REG32_00: u32 = 8;
 const WORD: u32 = 4;
 /// Size of an interface name: up to 15 bytes and a NUL.
 pub const IFNAMSIZ: u32 = 16;
-/// Lookup flag that makes the expression match if the key is absent.
+/// Flag of the nftables `lookup` expression: match if the key is absent from the set.
 const INVERTED: u32 = 1;
 const DROP: Verdict = Verdict::Other(0);
 const ACCEPT: Verdict = Verdict::Other(1);

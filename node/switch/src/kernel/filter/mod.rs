@@ -35,8 +35,8 @@ pub struct FilterSpec {
     /// The filter configuration of each VM, by tap name.
     pub vms: BTreeMap<String, NicFilterSpec>,
     pub trunks: BTreeSet<String>,
-    /// Further interfaces whose frames must not reach the host: the other ports of berth's bridges,
-    /// and berth's ports on the host's bridges.
+    /// Interfaces other than VM taps whose frames must not reach the host's network stack: the
+    /// remaining ports of berth's bridges, and berth's ports on the host's bridges.
     pub sealed: BTreeSet<String>,
     /// The VXLAN port, and the hosts that may send to it.
     pub vxlan: Option<(u16, BTreeSet<IpAddr>)>,
@@ -56,7 +56,8 @@ pub struct NicFilterSpec {
     /// `peers` allows only this subnet. Level `outbound` blocks it on a network with a berth
     /// gateway.
     pub peer_subnet: Option<Subnet>,
-    /// The address is a DHCP lease, and other servers may respond to a renewal.
+    /// Whether the NIC's address is a DHCP lease. If so, DHCP replies pass from any sender, because
+    /// a different server may answer a renewal.
     pub uses_dhcp: bool,
     /// The VM's broadcasts bypass the switch and its rate limit, so nftables must limit them.
     pub floods: bool,
@@ -66,7 +67,8 @@ pub struct NicFilterSpec {
 /// The nftables filter in the kernel.
 pub struct NftFilter {
     socket: NftSocket,
-    /// The set elements in the kernel, or `None` if they are unknown.
+    /// The elements of the nftables sets that are installed in the kernel, or `None` if they are
+    /// unknown.
     installed: Option<Elements>,
 }
 
@@ -87,7 +89,8 @@ impl NftFilter {
         match self.installed.take().filter(|_| is_installed) {
             Some(installed) => self.socket.commit(changes(&installed, &desired))?,
             None => match self.socket.commit(full_batch(&desired)) {
-                // Another release defined a set with the same name and a different type.
+                // Another berth release defined an nftables set with the same name but a different
+                // type, so delete and recreate the tables.
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
                     let reset = batch::tables().into_iter().chain(batch::delete_tables());
                     self.socket.commit(reset.chain(full_batch(&desired)).collect())?;
@@ -111,8 +114,8 @@ impl NftFilter {
     }
 }
 
-/// Builds a batch that replaces the whole configuration, except for the UDP peers that the kernel
-/// recorded.
+/// Builds an nftables batch that replaces the whole filter, but keeps the kernel's record of the
+/// UDP peers that guests have sent to.
 fn full_batch(desired: &Elements) -> Vec<NftMessage> {
     let chains = rules::chains();
     let mut requests = batch::tables();

@@ -82,8 +82,8 @@ pub fn chains() -> Vec<Chain> {
 
 fn prerouting() -> Vec<NftRule> {
     vec![
-        // Stop devices on an external network from spoofing the gateway's MAC, which all trust
-        // levels accept.
+        // Stop devices on an external network from spoofing the gateway's MAC, because VMs at every
+        // trust level would receive such frames as if the gateway had sent them.
         rule()
             .is(FROM_MAC, &GATEWAY_MAC)
             .not_in_set(&[IIFNAME], "trunks")
@@ -95,7 +95,8 @@ fn prerouting() -> Vec<NftRule> {
 fn machine() -> Vec<NftRule> {
     let mut rules = vec![
         rule().not_in_set(&[IIFNAME, FROM_MAC], "macs").count_and_drop(DropReason::Mac),
-        // Tagged frames come from additional NICs, and the switch filters them.
+        // Accept VLAN-tagged frames here. They come from a VM's additional NICs, and the switch
+        // process filters them.
         rule().is(ETHERTYPE, VLAN).accept(),
         rule()
             .has_any_bit(TO_MAC, GROUP)
@@ -124,7 +125,8 @@ fn machine() -> Vec<NftRule> {
         rule().in_set(&[IIFNAME], "closed").count_and_drop(DropReason::Trust),
         outbound_to_peer(IP).count_and_drop(DropReason::Trust),
         outbound_to_peer(IP6).differs(PROTOCOL, ICMP6).count_and_drop(DropReason::Trust),
-        // Neighbour solicitations must pass, so that the guest can find the gateway.
+        // Drop ICMPv6 from a VM at trust level `outbound` to its peers, except neighbour
+        // solicitations, which the guest needs to find the gateway.
         outbound_to_peer(IP6)
             .is(PROTOCOL, ICMP6)
             .differs(ICMP_TYPE, SOLICITATION)
@@ -146,9 +148,9 @@ fn input() -> Vec<NftRule> {
     vec![rule().in_set(&[IIFNAME], "sealed").dropped()]
 }
 
-/// Allows tagged frames only between a VM and a trunk. Otherwise another VM on the bridge would
-/// receive a tagged frame as traffic of a different network. Bridges that berth does not own are
-/// unaffected.
+/// Allows VLAN-tagged frames only between a VM and the bridge's trunk tap to the switch. Another VM
+/// on the bridge would take the tag to select one of its own NICs, on a different network. Bridges
+/// that berth does not own are unaffected.
 fn forward() -> Vec<NftRule> {
     let tagged = || rule().is(ETHERTYPE, VLAN);
     vec![
@@ -173,16 +175,18 @@ fn guarded() -> Vec<NftRule> {
         rule().differs(ETHERTYPE, IP).differs(ETHERTYPE, IP6).accept(),
         rule().in_set(&[OIFNAME], "slow_into").count_and_drop(DropReason::Full),
         rule().in_set(&[OIFNAME], "closed").count_and_drop(DropReason::Trust),
-        // The switch has already filtered frames from the gateway.
+        // Accept frames from the gateway, because the switch process has already filtered them.
         rule().is(FROM_MAC, &GATEWAY_MAC).accept(),
         rule().in_set(&[OIFNAME], "open").goto("ports"),
-        // A different DHCP server may answer the renewal of a lease.
+        // Accept DHCP replies from any sender, because a lease renewal may be answered by a
+        // different server than the guest asked.
         udp(IP)
             .is(FROM_PORT, DHCP_SERVER)
             .is(TO_PORT, DHCP_CLIENT)
             .in_set(&[OIFNAME], "lent")
             .accept(),
-        // Non-initial fragments have no ports, and are useless without the first fragment.
+        // Accept non-initial IP fragments: they have no ports to check, and cannot be reassembled
+        // if the first fragment was dropped.
         rule().is(ETHERTYPE, IP).has_any_bit(FRAGMENT, &[0x1f, 0xff]).accept(),
         rule().is(ETHERTYPE, IP6).has_any_bit(FRAGMENT6, &[0xff, 0xf8]).accept(),
         // Accept all TCP segments except an initial SYN.
@@ -231,7 +235,8 @@ fn check_neighbour_advertisement() -> NftRule {
         .count_and_drop(DropReason::Address)
 }
 
-/// Records a VM's UDP peers. New peers are rate-limited, because all VMs share the set.
+/// Builds the rules that record in `set` where a VM sends UDP datagrams, so that replies are
+/// accepted. New entries are rate-limited per VM, because all VMs share the set.
 fn track_udp(kind: &[u8], to: FrameField, set: &str) -> [NftRule; 2] {
     let key = [IIFNAME, to, TO_PORT, FROM_PORT];
     let udp = || rule().is(ETHERTYPE, kind).is(PROTOCOL, UDP);

@@ -13,7 +13,8 @@ use netlink_packet_netfilter::NetfilterProtoFamily;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// Rate limit on new UDP peers per VM.
+/// Per-VM limit on the rate of new UDP destinations that nftables records in order to accept
+/// replies.
 const UDP_PEER_RATE: Limit = Limit { per_second: 1000, burst: 16_384, unit: Unit::Packets };
 /// Rate limit on a VM's broadcasts to an external network. It equals the switch's limit on berth
 /// networks.
@@ -171,7 +172,8 @@ impl Sets {
             self.add("senders", &[tap, mac, &address.octets()]);
             if let Some(address6) = address6 {
                 self.add("speakers6", &[tap]);
-                // Duplicate address detection uses the unspecified address as its source.
+                // Also allow `::` as a source address, because IPv6 duplicate address detection
+                // sends from it.
                 for address in [*address6, link_local(*mac), Ipv6Addr::UNSPECIFIED] {
                     self.add("senders6", &[tap, mac, &address.octets()]);
                 }
@@ -195,7 +197,8 @@ impl Sets {
         match guard.trust {
             Trust::Closed => self.add("closed", &[tap]),
             Trust::Outbound if guard.peer_subnet.is_some() => self.add("outbound", &[tap]),
-            // No entry is needed on an external network, where all other members count as outside.
+            // Level `outbound` blocks traffic to peers. On an external network all other members
+            // count as outside, so there is nothing to block.
             Trust::Outbound => {}
             Trust::Peers => {
                 self.add("peers", &[tap]);
@@ -238,8 +241,8 @@ impl Sets {
     }
 
     /// Adds the mappings for ports whose published and container numbers differ. If several
-    /// published ports map to one container port, replies are ambiguous and get the lowest
-    /// published number.
+    /// published ports map to one container port, all replies from that port get the lowest
+    /// published number as their source port.
     fn ports(&mut self, tap: &[u8], guard: &NicFilterSpec) {
         for (&(protocol, port), &container_port) in &guard.ports {
             let key = |port: u16| concat_key(&[tap, &[number(protocol)], &port.to_be_bytes()]);
@@ -386,7 +389,8 @@ mod tests {
         assert_eq!(ports(&crossed, "back"), [(80, 8080), (8080, 80)]);
         let same = with(&[(80, 80)]);
         assert!(ports(&same, "renumber").is_empty());
-        // Replies are ambiguous, so a port published under its own number takes precedence.
+        // Container port 80 is published as both 80 and 8080. Replies can have only one source
+        // port, and the unchanged number takes precedence, so they are not rewritten.
         assert!(ports(&with(&[(80, 80), (8080, 80)]), "back").is_empty());
         assert_eq!(ports(&with(&[(8081, 80), (8080, 80)]), "back"), [(80, 8080)]);
     }

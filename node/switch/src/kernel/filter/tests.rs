@@ -119,8 +119,8 @@ impl Bridge {
         self.pass(from.0, to.0, &frame(protocol, from, to)).is_some()
     }
 
-    /// Returns the frames that `to` receives before its marker frame, or `None` if the marker never
-    /// arrives.
+    /// Reads `to`'s tap until the marker frame that ends a test transmission. Returns the frames
+    /// before the marker, or `None` if the marker never arrives.
     fn before_marker(&self, to: &End) -> Option<Vec<Vec<u8>>> {
         let tap = &self.taps[to.tap];
         let mut found = Vec::new();
@@ -132,7 +132,8 @@ impl Bridge {
             if buffer.starts_with(&marker(to)[..14]) {
                 return Some(found);
             }
-            // Ignore frames that the bridge floods because it has not learned their destination.
+            // Keep only frames addressed to `to`. The bridge also floods frames for destinations
+            // that it has not learned.
             if buffer.starts_with(&to.mac) {
                 found.push(buffer);
             }
@@ -141,7 +142,8 @@ impl Bridge {
     }
 }
 
-/// Builds a marker frame that every trust level accepts: ARP from the gateway's MAC.
+/// Builds the frame that marks the end of a test transmission. It is ARP from the gateway's MAC,
+/// which passes at every trust level.
 fn marker(to: &End) -> Vec<u8> {
     [&to.mac[..], &GATEWAY_MAC, &[0x08, 0x06], &[0; 46]].concat()
 }
@@ -316,8 +318,8 @@ fn spoofed_frames_are_dropped_and_counted() {
     let bridge = Bridge::new(Trust::Open);
     let valid = frame(Protocol::Tcp, (&FIRST, 1000), (&SECOND, WEB));
     assert!(bridge.pass(&FIRST, &SECOND, &valid).is_some());
-    // Let the bridge learn the second VM's port. A flooded frame would be counted as dropped more
-    // than once.
+    // Send a frame from the second VM, so that the bridge learns its port. Otherwise frames to that
+    // VM would be flooded, and one drop would be counted once per port.
     assert!(bridge.passes(Protocol::Tcp, (&SECOND, 1000), (&FIRST, WEB)));
     let changed = |at: usize, bytes: &[u8]| {
         let mut frame = valid.clone();
@@ -398,7 +400,8 @@ fn rate_limits_apply_to_bytes_and_broadcasts() {
         bridge.apply();
         assert!((300..500).contains(&arrived(&bridge)), "{rates:?}");
     }
-    // nftables limits broadcasts only if they reach an external network.
+    // Make the frame a broadcast. nftables rate-limits a VM's broadcasts only if they reach an
+    // external network (`floods`).
     large[..6].fill(0xff);
     for (floods, expected) in [(false, 0..=0), (true, 100..=400)] {
         bridge.trust(Trust::Open);
@@ -420,7 +423,8 @@ fn failed_batch_is_atomic_and_next_update_recovers() {
     }
     let mut bridge = Bridge::new(Trust::Closed);
     let list = || run("nft", "--stateless list ruleset");
-    // Flush the set externally, so that deleting its elements fails.
+    // Empty the `closed` set with `nft`, so that the filter's next update fails when it deletes the
+    // missing elements.
     run("nft", "flush set bridge berth closed");
     let before = list();
     for end in [FIRST, SECOND] {
@@ -446,7 +450,8 @@ fn rules_are_restored_after_ruleset_flush() {
     assert!(passes(&bridge));
     bridge.apply();
     assert!(!passes(&bridge));
-    // Simulate another release's set with the same name and a different type.
+    // Simulate an nftables set that another berth release left behind, with the same name but a
+    // different type.
     run("nft", "flush ruleset");
     run("nft", "add table bridge berth");
     run("nft", "add set bridge berth macs { type ipv4_addr ; }");

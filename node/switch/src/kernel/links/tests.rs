@@ -10,8 +10,8 @@ use std::process::Command;
 
 const VXLAN: u16 = 7151;
 
-/// Network 7 is a berth network, with `a` on this host and a member on another. Network 9 is
-/// external.
+/// Returns a test plan. Network 7 is a berth network, with VM `a` on this host and other members on
+/// remote hosts. Network 9 is external.
 fn plan() -> KernelPlan {
     let vm_port = |each, floods| (tap(each), Port::Vm { floods });
     let mac = |last| mac_of(address(last));
@@ -102,7 +102,8 @@ async fn only_links_and_entries_dropped_from_plan_are_removed() {
     }
     let before = names(&links).await;
     links.reconcile(&plan).await.unwrap();
-    // One member has left, and another has moved to a different host.
+    // Change the plan: the remote VM 10.0.0.5 has left the network, and 10.0.0.3 has moved to
+    // another host.
     let ours = plan.bridges.get_mut("bn7").unwrap();
     let there = SocketAddrV4::new(Ipv4Addr::new(192, 0, 2, 9), VXLAN);
     ours.fdb.remove(&mac_of(address(5)));

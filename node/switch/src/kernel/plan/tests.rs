@@ -107,7 +107,8 @@ fn vxlan_hosts_are_reached_through_kernel() {
         [(mac_of(address(6)), (network, host(2)))].into()
     );
     assert_eq!(plan.filter.vxlan, Some((PORT, [IpAddr::V4(*vxlan(2).ip())].into())));
-    // Other hosts may send to the network's members.
+    // Network 8 gets a bridge although no tap joins it, because other hosts may send to its local
+    // members over VXLAN.
     let from = Some(*vxlan(1).ip());
     let ports = [("bg8", Port::Trunk), ("bx8", Port::Vxlan { id: 8, port: PORT, from })];
     assert_eq!(plan.bridges["bn8"].ports, ports.map(|(name, it)| (name.to_owned(), it)).into());
@@ -120,7 +121,7 @@ fn external_network_bypasses_switch_through_veth_pair() {
     let plan = planned(None, &[("lan", "br0")]);
     let uplink = Port::Uplink { bridge: "br0".to_owned() };
     let vm_port = Port::Vm { floods: true };
-    // The trunk is needed for the second NIC of `d`.
+    // The bridge needs a trunk tap to the switch, because VM `d` has a second NIC.
     let ports = [
         ("bg9".to_owned(), Port::Trunk),
         ("bp9".to_owned(), uplink),
