@@ -83,9 +83,11 @@ pub enum ToSwitch {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FromSwitch {
-    /// One chunk of the switch's state, expressed as a change to an empty state.
+    /// One part of the response to a request for the switch's full network state. It is expressed
+    /// as a change to an empty state.
     Told(Box<NetworkStateChange>),
-    /// Marks the end of the state and carries its generation.
+    /// Ends the response to a request for the switch's full network state, and carries that state's
+    /// generation.
     Holds(Generation),
     /// The switch has applied this generation of the network state, and will write it to disk
     /// within a second.
