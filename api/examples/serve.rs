@@ -52,7 +52,8 @@ fn main() {
     });
 }
 
-/// Returns the facts of a host that supports networks and live migration.
+/// Returns the description (`HostFacts`) of a simulated host that supports networks and live
+/// migration.
 fn facts(number: usize, size: Size) -> HostFacts {
     let mut facts = node::facts(number, size);
     facts.labels.extend(node::network_labels(number));
@@ -83,7 +84,8 @@ async fn create_example_objects(cell: &Cell, size: Size) {
         });
         post(cell, "/v1/rules", body).await;
     }
-    // Add replica 7 and remove it again, then add replica 2, which never joins.
+    // Set up the OpenAPI examples for scheduler replicas: add replica 7 and remove it again, then
+    // start to replace replica 1 with replica 2, which never joins.
     for (id, port) in [(7, 7127), (2, 7122)] {
         let body = json!({"id": id, "address": format!("127.0.0.1:{port}")});
         match id {
@@ -118,8 +120,8 @@ async fn create_volumes(cell: &Cell) {
         let answer = http::post(cell.docker, "/v1.50/volumes/create", &body).await;
         assert_eq!(answer.status, 201, "{answer:?}");
     }
-    // Mount `data` in a container so that no request can remove the volume, which other examples
-    // need.
+    // Mount the volume `data` in a container so that no request can remove it, because other
+    // OpenAPI examples need that volume.
     cell.created("holder", &["true"], json!({"HostConfig": {"Binds": ["data:/data"]}})).await;
 }
 
@@ -134,8 +136,8 @@ async fn create_volume_schedules(cell: &Cell) {
     }
 }
 
-/// Creates two container networks: `lan`, which matches the API example, and `spare-lan`, for the
-/// deletion example.
+/// Creates two external networks for containers: `lan`, which the OpenAPI examples refer to, and
+/// `spare-lan`, which the example of a deletion removes.
 async fn create_container_networks(cell: &Cell) {
     let range = json!({"range": "10.7.0.128/25", "dns": ["10.7.0.53"]});
     for (name, subnet, more) in [("lan", 7, range), ("spare-lan", 8, json!({}))] {
@@ -153,8 +155,8 @@ async fn create_container_networks(cell: &Cell) {
     }
 }
 
-/// Adds two datastores: `spare`, for the drain example, which is too small for any placement, and
-/// `lost`, whose only host has been removed.
+/// Adds two datastores for the OpenAPI examples. `spare` is for the drain example, and is too small
+/// to receive any disk. `lost` is a datastore whose only host has been removed.
 async fn add_datastores(cell: &Cell, size: Size) {
     let mut facts = facts(HOSTS + 2, size);
     let mut spare = facts.datastores[&node::SHARED].clone();
@@ -253,7 +255,7 @@ async fn lose_hosts(cell: &Cell, size: Size) {
     tokio::join!(lose("lost", HOSTS + 1), lose("dead", HOSTS + 4));
 }
 
-/// Joins a host, kills it, and waits until the cell marks it as silent.
+/// Adds a simulated host to the cell, kills it, and waits until the cell marks it as unresponsive.
 async fn join_and_kill(cell: &Cell, facts: HostFacts) {
     let name = facts.name.clone();
     cell.join(facts).await.kill();

@@ -37,12 +37,14 @@ pub enum DockerEventSubject {
         name: String,
         /// The image reference that the client specified.
         image: String,
-        /// The container's network mode, without its attachments, which have their own events.
+        /// The container's network mode, without the list of attached networks. Connecting to or
+        /// disconnecting from a network has its own Docker event.
         network: NetworkMode,
         labels: BTreeMap<String, String>,
     },
     Image {
-        /// `sha256:…`, or the image reference if the event concerns a reference.
+        /// The image's ID (`sha256:…`), or its reference (`name:tag`) if the event concerns that
+        /// reference.
         id: String,
         name: String,
         labels: BTreeMap<String, String>,
@@ -63,8 +65,8 @@ pub enum DockerEventSubject {
 /// The action of a Docker event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DockerAction {
-    // Container actions whose events are published when a command is applied. `Created` and
-    // `Removed` are also used for volumes and networks.
+    // The following are container actions whose events are published when the fleet applies the
+    // corresponding command. `Created` and `Removed` are also used for volumes and networks.
     Created,
     Started,
     Died {
@@ -89,7 +91,8 @@ pub enum DockerAction {
         exec: ExecId,
         code: i32,
     },
-    // Container actions. The replica that performed the action publishes the event.
+    // The following are container actions whose events are published by the replica that performed
+    // the action.
     Restarted,
     Attached,
     Detached,
@@ -132,7 +135,8 @@ pub enum DockerAction {
     Pruned {
         reclaimed: Bytes,
     },
-    // Network actions whose events are published when a command is applied.
+    // The following are network actions whose events are published when the fleet applies the
+    // corresponding command.
     Connected,
     Disconnected,
     /// A container's run ended before its cached writes were flushed.

@@ -23,7 +23,8 @@ pub struct Endpoint {
     pub image_store: Option<DatastoreId>,
     pub defaults: EndpointDefaults,
     pub quota: Quota,
-    /// The endpoint's limits beyond its quota. Raft snapshots store this field and `deleting` in a
+    /// The endpoint's limits other than its resource quota, such as allowed clusters and
+    /// registries. Serde skips this field and `deleting`, because Raft snapshots store them in a
     /// separate section.
     #[serde(skip)]
     pub policy: EndpointPolicy,
@@ -34,8 +35,9 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    /// Whether all of the endpoint's container VMs boot from scratch instead of from a template,
-    /// regardless of their labels. Stored as the same label that a container would use.
+    /// Whether all of the endpoint's container VMs boot from scratch instead of from a template VM,
+    /// regardless of their own labels. The setting is stored as the label `berth.boot=cold` on the
+    /// endpoint.
     pub fn boots_cold(&self) -> bool {
         self.meta.labels.get(BOOT_LABEL).is_some_and(|value| value == COLD_BOOT)
     }

@@ -14,17 +14,18 @@ pub struct EndpointPolicy {
     pub clusters: BTreeSet<ClusterId>,
     /// The cluster for containers and volumes that specify none. `None` lets the scheduler choose.
     pub default_cluster: Option<ClusterId>,
-    /// Host ports reserved for the endpoint, which may publish only these ports. Empty means any
-    /// port that no endpoint has reserved.
+    /// Host ports reserved for the endpoint. Its containers may publish only these ports. If the
+    /// list is empty, they may publish any port that no other endpoint has reserved.
     pub ports: Vec<PortRange>,
-    /// Allowed registries, or [`Self::ANY_REGISTRY`]. Empty means the scheduler's configured list.
+    /// The image registries that the endpoint may use, or [`Self::ANY_REGISTRY`]. If empty, the
+    /// list in the scheduler's configuration applies.
     pub registries: Vec<String>,
     pub max_images: Option<u32>,
     pub max_image_bytes: Option<Bytes>,
     /// Maximum number of networks, not counting the default network.
     pub max_networks: Option<u32>,
-    /// Limit on the sustained rate of requests with the endpoint's credentials, applied on each
-    /// replica.
+    /// Limit on the sustained rate of API requests that use the endpoint's credentials. Each
+    /// replica enforces the limit separately.
     pub requests_per_second: Option<u32>,
 }
 

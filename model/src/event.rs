@@ -33,12 +33,14 @@ pub enum Subject {
     ContainerVm(ContainerId),
     Reservation(ReservationId),
     Rule(RuleId),
-    /// Used only in conditional requests. Volumes have no fleet events.
+    /// A volume. This variant is used only as the subject of a conditional request, because volumes
+    /// have no fleet events.
     Volume(VolumeId),
 }
 
 impl Subject {
-    /// Returns the kind's name. API paths use its plural.
+    /// Returns the name of the object's type, such as `host`. API paths use the plural of this
+    /// name.
     pub const fn kind(&self) -> &'static str {
         match self {
             Subject::Cluster(_) => "cluster",
@@ -62,9 +64,10 @@ pub enum FleetEventKind {
     Removed,
     /// A container VM entered a state, given as an index into `VmState::NAMES`.
     State(u8),
-    /// No placement was found for the subject.
+    /// The scheduler found no placement for the object that the event concerns.
     Refused,
-    /// The subject was preempted by a higher-priority request.
+    /// The container VM or reservation that the event concerns was preempted by a higher-priority
+    /// request.
     Displaced,
     /// A reservation expired.
     Expired,
@@ -77,7 +80,7 @@ pub enum FleetEventKind {
     HostFound(Finding),
     /// Runs on the host were fenced.
     HostFenced,
-    /// The container VM's run was lost with its host.
+    /// The container VM's run was lost because its host failed.
     Lost,
     /// The container VM's delta disk was lost with its host, and replaced by an empty disk.
     DeltaReplaced,
@@ -122,7 +125,8 @@ pub enum ChangedPart {
     VolumeStores,
     VolumeSchedules,
     Tags,
-    /// A placement rule's selector, strength (required or preferred) or kind.
+    /// The definition of a placement rule has changed: its label selector, its strength (required
+    /// or preferred) or its type, such as `spread`.
     Definition,
     Expiry,
     Preemption,

@@ -13,15 +13,16 @@ pub struct FeatureLevel(pub u16);
 impl FeatureLevel {
     /// The level of the first release.
     pub const FIRST: FeatureLevel = FeatureLevel(1);
-    /// Idempotency keys from clients are kept for the full retention period. Keys that berth
-    /// generates are kept only while their command may be in flight.
+    /// From this level, idempotency keys that clients supply are kept for the full retention
+    /// period. Keys that berth generates itself are kept only while their command may be in flight.
     pub const LASTING_KEYS: FeatureLevel = FeatureLevel(2);
-    /// A retried request does not re-create reservations that have since been released.
+    /// From this level, retrying a reservation request does not re-create reservations that were
+    /// released after the first attempt.
     pub const ENDED_RESERVATIONS: FeatureLevel = FeatureLevel(2);
-    /// The resync after a restore (roll call) also waits for hosts that are missing from the
-    /// backup.
+    /// From this level, a cell that is restored from a backup also waits for hosts that are missing
+    /// from the backup to report their VMs (the roll call).
     pub const NEW_HOSTS_AWAITED: FeatureLevel = FeatureLevel(2);
-    /// A container restart is a single command.
+    /// From this level, restarting a container is a single command in the replicated log.
     pub const RESTARTS: FeatureLevel = FeatureLevel(2);
     /// Endpoints can require cold boots for their containers.
     pub const COLD_ENDPOINTS: FeatureLevel = FeatureLevel(2);
@@ -41,49 +42,56 @@ impl FeatureLevel {
     pub const AVAILABILITY: FeatureLevel = FeatureLevel(2);
     /// Raft snapshots use format version 5, which stores the end time of each VM's previous run.
     pub const SNAPSHOT_5: FeatureLevel = FeatureLevel(2);
-    /// `--rm` keeps a volume that the container mounted by name, even if it was created anonymous.
+    /// From this level, `--rm` does not remove a volume that the container mounted by name, even if
+    /// the volume was created as an anonymous volume.
     pub const NAMED_MOUNTS: FeatureLevel = FeatureLevel(3);
     /// An endpoint can turn off the placement labels of `docker inspect`.
     pub const PLACEMENT_LABELS: FeatureLevel = FeatureLevel(3);
-    /// VMs that were lost in a quick reboot of their host are recorded in an incident and started
-    /// again.
+    /// From this level, VMs that were lost because their host rebooted quickly are recorded in an
+    /// incident and started again.
     pub const HOST_RESTARTS: FeatureLevel = FeatureLevel(4);
     /// A cluster has a CPU level, which all its hosts must support.
     pub const CPU_LEVELS: FeatureLevel = FeatureLevel(4);
     /// Containers can have devices of the guest kernel, and mount a subpath of a volume.
     pub const DEVICES_AND_SUBPATHS: FeatureLevel = FeatureLevel(4);
-    /// Endpoints have policies and their own event history and token names. Container VMs move
-    /// between clusters.
+    /// From this level, each endpoint has a policy, its own event history and its own namespace for
+    /// token names. Container VMs can also move between clusters.
     pub const TENANTS: FeatureLevel = FeatureLevel(5);
     /// Replicas advertise the address of their `/v1` API, for service discovery.
     pub const API_ADDRESSES: FeatureLevel = FeatureLevel(6);
     /// Disk volumes can be shared through file servers.
     pub const SHARED_VOLUMES: FeatureLevel = FeatureLevel(7);
-    /// Pushed files can be mounted, and endpoints can allow privileged containers.
+    /// From this level, files that were uploaded to an endpoint (pushed files) can be bind-mounted,
+    /// and endpoints can allow privileged containers.
     pub const FILES_AND_PODS: FeatureLevel = FeatureLevel(8);
-    /// An event reports a run that ended without a flush.
+    /// From this level, an event is published when a container's run ends before its cached writes
+    /// were flushed.
     pub const FLUSH_EVENTS: FeatureLevel = FeatureLevel(9);
-    /// System VMs have leases. File servers inherit their clients' priority, and outlive those
-    /// clients.
+    /// From this level, system VMs (file servers and builders) have a lease: a time until which
+    /// they count as in use. A file server inherits the highest priority among the containers that
+    /// mount its volume, and is removed after those containers.
     pub const SYSTEM_VMS: FeatureLevel = FeatureLevel(9);
-    /// Any shared volume can be inspected offline, and bind mounts store their source paths with
-    /// symlinks unresolved.
+    /// From this level, the files of any shared volume can be accessed while its file server is not
+    /// running, and bind mounts store their source paths with symlinks unresolved.
     pub const OFFLINE_COPIES: FeatureLevel = FeatureLevel(9);
     /// New clusters check CPU flags, and give guests the mitigation flags that all hosts support.
     /// VMs can migrate to newer RHEL machine types.
     pub const CPU_FLAGS: FeatureLevel = FeatureLevel(9);
-    /// A container VM is not pinned to the host of the reservation that it uses, and pins can be
-    /// removed.
+    /// From this level, a container VM that is created from a reservation is not pinned to the
+    /// reservation's host, and a VM's pins to a host or datastore can be removed.
     pub const UNPINNED_RESERVATIONS: FeatureLevel = FeatureLevel(10);
-    /// A violated placement rule allows moves that do not worsen the violation. A `spread` rule
-    /// ignores locations that a container VM cannot use because of its disks.
+    /// From this level, a placement rule that is already violated allows VM migrations that do not
+    /// worsen the violation. A `spread` rule ignores locations that a container VM cannot use
+    /// because of its disks.
     pub const VIOLATED_RULES: FeatureLevel = FeatureLevel(10);
     /// The planner can choose another datastore for a delta disk that holds no data.
     pub const UNUSED_DELTAS: FeatureLevel = FeatureLevel(10);
-    /// A file server keeps running while one of its client VMs is waiting to fail over.
+    /// From this level, a shared volume's file server keeps running while a VM that mounts the
+    /// volume is waiting to fail over.
     pub const QUEUED_CLIENTS: FeatureLevel = FeatureLevel(10);
-    /// Events name the changed part of an object, incidents keep their evidence, and refusals name
-    /// the state of a datastore.
+    /// From this level, events name the changed part of an object, incidents keep the lease
+    /// observations that support their worst diagnosis, and placement refusals say why a datastore
+    /// is unusable.
     pub const STATUS_DETAILS: FeatureLevel = FeatureLevel(10);
     /// The highest level that this build supports. It rises with each change that adds or alters a
     /// command, so a release may raise it by more than one.

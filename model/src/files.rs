@@ -15,7 +15,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-/// The name of an endpoint's volume of pushed files.
+/// The name of the volume that holds the files that clients upload to an endpoint as bind mount
+/// sources (pushed files).
 pub const FILES_VOLUME: &str = "berth-files";
 /// The directory in the volume of pushed files that corresponds to `/`.
 pub const TREE: &str = "files";
@@ -31,13 +32,14 @@ pub const TIME_ZONE_FILES: [&str; 2] = ["/etc/localtime", "/etc/timezone"];
 pub const FILES_MAX: usize = 100_000;
 /// Maximum size of an encoded [`PushPlan`].
 pub const PLAN_MAX: u64 = 32 << 20;
-/// Substring of every error after which a client retries its request.
+/// Text that appears in the error message of every interrupted file transfer. A client that finds
+/// it in an error retries the request.
 pub const INTERRUPTED: &str = "the transfer was interrupted";
 
 /// A read-only bind mount that is served from a copy on the container's delta disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileCopy {
-    /// The pushed path.
+    /// The absolute path of the uploaded (pushed) file or directory that is copied.
     pub source: String,
     /// The mount point in the container.
     pub path: String,
@@ -50,7 +52,8 @@ impl FileCopy {
 }
 
 impl VolumeMount {
-    /// Creates a live mount of the pushed path `source`.
+    /// Creates a live mount of the uploaded (pushed) path `source`: a mount of that subpath of the
+    /// endpoint's files volume, served by its file server.
     pub fn of_pushed(volume: VolumeId, source: &str, path: String, read_only: bool) -> Self {
         let subpath = format!("{TREE}{source}");
         let (copy, keep, link, found) = (false, false, None, None);
@@ -75,8 +78,8 @@ impl ContainerSpec {
 }
 
 impl ContainerId {
-    /// Returns the ID of the temporary VM that inspects `volume` while the volume has no file
-    /// server.
+    /// Returns the ID of the temporary VM that is booted to access the files of `volume` while the
+    /// volume has no file server.
     pub fn of_volume_inspection(volume: VolumeId) -> ContainerId {
         let mut bytes = [0; 32];
         bytes[..16].copy_from_slice(volume.as_bytes());
@@ -103,17 +106,18 @@ pub fn is_valid_path(path: &str) -> bool {
 pub enum FilesOperation {
     /// A request to the volume of pushed files.
     Store { volume: VolumeId, request: StoreRequest },
-    /// Reads the archive of a [`StoreRequest::Pack`] of these paths, and updates the container's copies.
+    /// Updates the container's copies of these uploaded (pushed) paths. The input is the tar
+    /// archive that [`StoreRequest::Pack`] produced for the same paths.
     UpdateCopies { paths: Vec<String> },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StoreRequest {
-    /// Writes one [`StoredFile`] per line, for every entry at or below the paths. Without paths,
-    /// lists only the paths that were named in pushes.
+    /// Outputs one [`StoredFile`] per line, for every stored file at or below `paths`. If `paths`
+    /// is empty, lists only the top-level paths that users named in their uploads (pushes).
     List { paths: Vec<String>, pushed_only: bool },
-    /// Writes a [`BindSource`] for each path. If a path's flag is `true` and the path is missing,
-    /// it is created as a directory.
+    /// Looks up each path as the source of a bind mount, and outputs a [`BindSource`] for it. A
+    /// missing path that is paired with `true` is created as a directory.
     Resolve { paths: Vec<(String, bool)> },
     /// Reads a [`PushPlan`] on one line, then a tar archive of its files. Writes a [`PushReport`].
     Push,
@@ -158,11 +162,13 @@ pub struct FileVersion {
     pub mode: u32,
     pub uid: u32,
     pub gid: u32,
-    /// Identifies the client directory that has this version, so that a push of the same path from
-    /// another source checkout is not mistaken for an edit. Empty if unknown.
+    /// Identifies the directory on the client from which this version of the file was pushed, or
+    /// into which it was pulled. It prevents a push of the same path from another source checkout
+    /// from being mistaken for an edit. Empty if unknown.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub origin: String,
-    /// The other client directories that pulled this version, newest first.
+    /// The client directories other than `origin` that downloaded this version of the file with
+    /// `berth files pull`, newest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub also_pulled: Vec<String>,
 }
@@ -172,14 +178,16 @@ impl FileVersion {
         (self.kind, &self.digest) == (other.kind, &other.digest)
     }
 
-    /// Whether the user changed the file's owner since version `last`. A different owner does not
-    /// count if `last` came from another source checkout.
+    /// Whether the user changed the file's owner since `last`, the previously pushed version. A
+    /// different owner does not count if `last` was pushed from another directory, such as another
+    /// user's source checkout.
     pub fn edits_owner(&self, last: &FileVersion) -> bool {
         (self.uid, self.gid) != (last.uid, last.gid) && !self.is_other_checkout(last)
     }
 
-    /// Whether the user changed the file's mode since version `last`. If `last` came from another
-    /// source checkout, only the owner's execute bit counts, because umasks do not affect that bit.
+    /// Whether the user changed the file's mode since `last`, the previously pushed version. If
+    /// `last` was pushed from another source checkout, which may use another umask, only the
+    /// owner's execute bit is compared.
     pub fn edits_mode(&self, last: &FileVersion) -> bool {
         (self.mode ^ last.mode) & if self.is_other_checkout(last) { 0o100 } else { 0o7777 } != 0
     }
@@ -189,8 +197,9 @@ impl FileVersion {
         std::iter::once(&self.origin).chain(&self.also_pulled).filter(|it| !it.is_empty())
     }
 
-    /// Whether version `last` came from another source checkout. Versions stored by earlier
-    /// releases have no `origin`, so their owner is compared instead.
+    /// Whether the file version `last` was pushed from a different client directory than this
+    /// version. Versions stored by earlier releases record no directory (`origin`), so the files'
+    /// UIDs are compared instead.
     fn is_other_checkout(&self, last: &FileVersion) -> bool {
         let differs =
             if last.origin.is_empty() { self.uid != last.uid } else { self.origin != last.origin };
@@ -221,7 +230,8 @@ pub struct StoredFile {
     /// The version of the file that the client last pushed or pulled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pushed: Option<FileVersion>,
-    /// Whether a container wrote the file, and it has not changed since it was pulled.
+    /// Whether a container wrote the file, and the file is unchanged since a client downloaded it
+    /// with `berth files pull`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_pulled: bool,
 }
@@ -229,14 +239,16 @@ pub struct StoredFile {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PushPlan {
-    /// The paths that the user named. These paths and their descendants can be mounted.
+    /// The top-level paths that the user asked to upload. Containers can bind-mount these paths and
+    /// their descendants.
     pub roots: BTreeSet<String>,
-    /// New and changed entries. The archive contains the regular files and links.
+    /// The new and changed files, directories and links, by path. The tar archive that follows this
+    /// plan contains the regular files and links.
     pub files: BTreeMap<String, FileVersion>,
-    /// Entries of earlier pushes that the client no longer has.
+    /// Paths that earlier pushes uploaded, and that have since been deleted on the client.
     pub removed: BTreeSet<String>,
-    /// The versions of the files that the client pulled, so that it need not upload those files
-    /// again.
+    /// The versions of files that the client has downloaded from the endpoint (pulled). The
+    /// endpoint records them, so that the client need not upload those files again.
     pub pulled: BTreeMap<String, FileVersion>,
     /// The total size of `files`.
     pub bytes: u64,
@@ -245,10 +257,12 @@ pub struct PushPlan {
     /// Whether files in `removed` may be deleted although a container wrote them, provided that
     /// they are unchanged since they were pulled.
     pub removes_pulled: bool,
-    /// The source paths of containers' mounts. These files keep their inodes, and all others are
-    /// replaced atomically. `None` if the client does not know the mounts.
+    /// The source paths of containers' bind mounts. A push rewrites these files in place, so that
+    /// they keep their inodes, and replaces all other files atomically. `None` if the client does
+    /// not know the mounts.
     pub mounted: Option<BTreeSet<String>>,
-    /// Nothing is overwritten or removed at or below these paths, or the targets of their symlinks.
+    /// Paths that the push must leave intact: it overwrites and removes nothing at or below them.
+    /// Symlinks in these paths are followed.
     pub protected: BTreeSet<String>,
 }
 
@@ -257,15 +271,16 @@ pub struct PushPlan {
 pub struct PushReport {
     pub written: u64,
     pub removed: u64,
-    /// The paths that were not changed because containers wrote them.
+    /// The paths that the push did not overwrite or remove, because containers had written them.
     pub kept: Vec<String>,
-    /// The paths that were not changed because they are protected.
+    /// The paths that the push did not overwrite or remove, because they are under
+    /// [`PushPlan::protected`].
     pub withheld: Vec<String>,
     /// The top-level paths of the push ([`PushPlan::roots`]), if anything changed.
     pub changed: Vec<String>,
     pub warnings: Vec<String>,
-    /// The top-level paths of the push. Listed even if nothing changed, because an earlier push may
-    /// not have reached the containers.
+    /// The top-level paths of the push. Listed even if this push changed nothing, because the
+    /// containers' copies of the files may still lack the changes of an earlier push.
     pub roots: Vec<String>,
 }
 

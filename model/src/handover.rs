@@ -32,8 +32,8 @@ pub enum Handover {
     State(#[serde(with = "bytes")] Vec<u8>),
     /// Total bytes of the migration stream that the target's hypervisor has consumed.
     Took(u64),
-    /// The migration stream is complete. The source's VM stays paused until the nodes have decided
-    /// which host owns the run.
+    /// The source has sent the whole migration stream. The source's VM stays paused until the two
+    /// nodes have decided on which host the VM continues to run.
     Whole {
         /// The migration's duration and transferred bytes so far.
         cost: MigrationCost,
@@ -41,17 +41,17 @@ pub enum Handover {
     },
     /// The guest has resumed on the target.
     WentOn,
-    /// The migration's final statistics. They include the downtime, measured by the source's clock
-    /// until `WentOn` arrived.
+    /// The migration's final statistics. They include the downtime, which the source measures from
+    /// pausing the guest until it receives `WentOn`.
     Cost(MigrationCost),
     /// The sender aborts the migration for the given reason.
     GivenUp(String),
     /// The state of one exec process of the migrating VM. The source sends one such message per
     /// exec, just before `Whole`.
     Exec(Box<MovedExec>),
-    /// The target requests files, including the base disk if `base` is set. Sent before `Ready`, if
-    /// disks are copied or the target cannot reach the base disk. The source replies with `File`
-    /// messages followed by `Keep`.
+    /// The target asks the source for the VM's files, including the base disk if `base` is set.
+    /// Sent before `Ready`, if the migration copies disks or the target cannot reach the base disk.
+    /// The source replies with `File` messages followed by `Keep`.
     Wants {
         base: bool,
     },
@@ -73,13 +73,14 @@ pub enum Handover {
         #[serde(with = "bytes")]
         bytes: Vec<u8>,
     },
-    /// The target has received all data, and asks the source to decide which host owns the run.
-    /// Sent after `Whole` if the delta disk is copied. The source answers with `Yours` once it has
-    /// handed over the run.
+    /// The target has received all data, and asks the source to decide on which host the VM
+    /// continues to run. Sent after `Whole` if the delta disk is copied. The source answers with
+    /// `Yours` once it has handed the VM over.
     HasAll,
-    /// Response to `HasAll`: the target owns the run.
+    /// Response to `HasAll`: the source has handed the VM over, and the target may resume it.
     Yours,
-    /// The VM's machine model. Sent before `Offer`, to a node whose Hello has [`MACHINE_MODEL`].
+    /// The VM's machine type and CPU features. The source sends this before `Offer`, if the target
+    /// node's Hello message lists the feature [`MACHINE_MODEL`].
     Model(Box<MachineModel>),
 }
 
@@ -112,11 +113,12 @@ impl MachineModel {
 pub struct HandoverOffer {
     pub shape: VmShape,
     pub started_at: Timestamp,
-    /// The guest's log credit: the size up to which it may write its log.
+    /// The size in bytes up to which the guest may write the container's log.
     pub log_credit: u64,
 }
 
-/// The virtual hardware that a VM was started with. It may differ from the VM's current `RunOrder`.
+/// The virtual hardware that a VM was started with. It may differ from the hardware that the
+/// scheduler's current `RunOrder` for the VM specifies.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VmShape {
     pub vcpus: u64,
@@ -130,22 +132,24 @@ pub struct VmShape {
     pub image_datastore: DatastoreId,
 }
 
-/// The state of the source's link to the guest agent, captured once the guest is paused. The target
-/// resumes from this state, so the agent sees only a reconnect. `beside` is the channel state of
-/// each exec.
+/// The state of the source node's connection to the guest agent, captured once the migrating guest
+/// is paused. The target node continues from this state, so the agent sees only a reconnect. The
+/// field `beside` holds the same kind of state for each exec.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AgentLink {
-    /// The channel endpoint, as serialized by `berth_wire::channel`.
+    /// The node's end of the channel to the guest agent, as serialized by `berth_wire::channel`.
     #[serde(with = "bytes")]
     pub channel: Vec<u8>,
     /// Messages that are waiting for buffer space in the guest agent channel.
     pub waiting: Vec<HostToGuest>,
-    /// Whether the agent has reported that the main process is running. This field, `exited` and
-    /// `health` are transferred because the agent does not repeat its reports.
+    /// Whether the agent has reported that the container's main process is running. This field,
+    /// `exited` and `health` are sent to the migration's target, because the agent does not repeat
+    /// its reports.
     pub running: bool,
     pub exited: Option<ExitStatus>,
     pub health: Option<HealthReport>,
-    /// Bytes of stdin sent to the main process. `stdin_upto` is the current credit.
+    /// Total bytes of stdin sent to the main process. `stdin_upto` is the total that the agent
+    /// currently allows the node to send.
     pub stdin_sent: u64,
     pub stdin_upto: u64,
     /// Stdin data that is waiting for flow-control credit or for buffer space in the channel.
@@ -163,12 +167,13 @@ pub struct ExecChannelState {
     pub number: u32,
     /// The exec's Docker ID, or `None` for a guest operation.
     pub exec: Option<ExecId>,
-    /// Set once the process has started.
+    /// The PID of the exec's process, once it has started.
     pub pid: Option<u32>,
     pub stdin_sent: u64,
     pub stdin_upto: u64,
-    /// Flow-control credit that the exec's output has used so far. `output_upto` is the total
-    /// credit granted.
+    /// Total size of the exec's output that the node has received, in flow-control units (bytes
+    /// plus an overhead per chunk). `output_upto` is the total that the node has allowed the agent
+    /// to send.
     pub output_heard: u64,
     pub output_upto: u64,
 }
@@ -179,7 +184,8 @@ pub struct MovedExec {
     pub exec: ExecId,
     pub epoch: Epoch,
     pub state: ExecState,
-    /// Number of migrations of the exec, including the current migration.
+    /// Number of times that the exec has been live-migrated with its VM, including the current
+    /// migration.
     pub leg: u64,
     /// Whether a client is attached and may reconnect on the target.
     pub has_client: bool,

@@ -19,8 +19,8 @@ use crate::units::Bytes;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// Label of hosts whose nodes support live migration. VMs can migrate between hosts with the same
-/// value.
+/// Label of hosts whose nodes support live migration. Its value identifies the host's hypervisor
+/// version and configuration, and VMs can migrate between hosts with the same value.
 pub const MIGRATES_LABEL: &str = "berth.migrates";
 
 /// Parses the version from a machine type such as `pc-q35-7.2`.
@@ -53,7 +53,7 @@ pub fn is_rhel_upgrade(source: &str, target: &str) -> bool {
 /// cannot reach.
 pub const MIRRORS_LABEL: &str = "berth.mirrors";
 
-/// Uniquely identifies a migration across all incarnations of a cell.
+/// Identifies a migration uniquely, even across restores and recoveries of the cell's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct MigrationNumber {
     pub incarnation: Incarnation,
@@ -74,18 +74,21 @@ pub struct MigrationOrder {
     pub bandwidth: Option<Bytes>,
     /// Timeout after which each node aborts the migration.
     pub seconds: u32,
-    /// Whether to abort the migration, unless its outcome is already decided.
+    /// Whether the nodes must abort the migration. This has no effect if they have already decided
+    /// on which host the VM continues.
     pub cancelled: bool,
     pub copies: Copies,
 }
 
-/// The disks that the target cannot reach, with the datastores to which they are copied.
+/// The disks that a migration must copy because the target host cannot reach them, each with the
+/// datastore to which it is copied.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Copies {
     /// The destination of the delta disk and the other files in its directory.
     pub delta: Option<DatastoreId>,
     pub volumes: Vec<(VolumeId, DatastoreId)>,
-    /// The image to transfer for later starts. Set only if a disk is copied too.
+    /// An order to copy the container's image too, so that later starts of the container can use
+    /// it. Set only if the migration also copies a disk.
     pub image: Option<ImageTransferOrder>,
 }
 

@@ -17,7 +17,6 @@ pub use crate::compat::in_mobility::*;
 pub struct Move {
     pub container: ContainerId,
     pub to: HostId,
-    /// Whether the migration is live or cold.
     pub manner: Manner,
 }
 
@@ -60,7 +59,8 @@ pub enum Cause {
 pub struct Migration {
     pub number: MigrationNumber,
     pub container: ContainerId,
-    /// The container's name at the time. The record outlives the container VM.
+    /// The container's name at the time of the migration. The migration record outlives the
+    /// container VM.
     pub name: String,
     pub endpoint: EndpointId,
     /// The epoch of the run on the source host.
@@ -68,20 +68,19 @@ pub struct Migration {
     pub cluster: ClusterId,
     pub from: HostId,
     pub to: HostId,
-    /// Whether the migration is live or cold.
     pub manner: Manner,
     pub reason: MigrationReason,
     pub since: Timestamp,
-    /// The target's stream address. This field, `bandwidth` and `seconds` are fixed when the
-    /// migration starts. See [`MigrationOrder`].
+    /// `address:port` of the target node's stream listener. This field, `bandwidth` and `seconds`
+    /// keep the values that they had when the migration started. See [`MigrationOrder`].
     pub address: String,
     pub bandwidth: Option<Bytes>,
     pub seconds: u32,
     pub copies: Copies,
     /// The progress that the source last reported.
     pub progress: Option<Progress>,
-    /// The reason for a requested cancellation. A live migration whose outcome is already decided
-    /// still completes.
+    /// Set if cancellation of the migration was requested, with the reason. A live migration still
+    /// completes if its nodes have already handed the VM over to the target.
     pub cancelled: Option<String>,
     /// The end time and outcome. `None` while the migration is in progress.
     pub ended: Option<(Timestamp, MigrationOutcome)>,
@@ -90,8 +89,8 @@ pub struct Migration {
 /// How a migration ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MigrationOutcome {
-    /// The VM has moved. For a cold migration only the duration is known, from the start until
-    /// placement on the target.
+    /// The VM has moved to the target host. For a cold migration, the cost holds only the duration,
+    /// measured from the migration's start until the VM was placed on the target.
     Moved(MigrationCost),
     Failed {
         why: String,
@@ -105,20 +104,22 @@ pub enum MigrationOutcome {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Drain {
     pub since: Timestamp,
-    /// Set if the host is about to be powered off. The drain then ends automatically when the host
-    /// returns.
+    /// Set if the host is drained because it is about to be powered off. The drain then ends
+    /// automatically when the host reconnects after the shutdown.
     pub shutdown: Option<Shutdown>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shutdown {
-    /// The effective shutdown policy. `Conditional` has already been resolved, so it never appears
-    /// here.
+    /// The policy for the host's VMs in this shutdown: migrate them, fail them over, or stop them
+    /// until the host is back. Never `Conditional`, which is resolved to another policy when the
+    /// shutdown begins.
     pub policy: ShutdownPolicy,
-    /// The host's boot ID before the shutdown. The host has returned once it reports a different
-    /// ID, or reconnects after being unresponsive.
+    /// The host's boot ID before the shutdown. The shutdown is over once the host reports a
+    /// different boot ID, or reconnects after being unresponsive.
     pub boot_id: String,
-    /// Whether the host was already in maintenance, and stays in maintenance afterwards.
+    /// Whether the host was in maintenance before the shutdown was requested, and so stays in
+    /// maintenance after it restarts.
     pub keeps_maintenance: bool,
 }
 

@@ -52,15 +52,16 @@ pub const DEFAULT_NETWORK: &str = "bridge";
 /// The maximum MTU of a network: the payload that fits after encapsulation over IPv4 on 1,500-byte
 /// links. Over IPv6, 20 fewer bytes fit, so a full-size frame is sent in two parts.
 pub const MTU: u16 = 1400;
-/// The MTU of container networks, whose frames are not encapsulated.
+/// The MTU of external networks on which container VMs have their own addresses. Frames on these
+/// networks are not encapsulated.
 pub const EXTERNAL_MTU: u16 = 1500;
-/// Exclusive upper bound of network numbers, because a VXLAN ID has 24 bits. 0 is not a valid
-/// number.
+/// Exclusive upper bound of a network's `number`, which serves as its 24-bit VXLAN ID. 0 is not a
+/// valid number.
 pub const NUMBERS: u32 = 1 << 24;
 /// Maximum number of NICs per container VM.
 pub const NICS_MAX: usize = 16;
-/// The MAC address of every network's gateway, on every host. No NIC derives this MAC from its IP
-/// address.
+/// The MAC address of every network's gateway, on every host. It cannot collide with a NIC's
+/// default MAC, which is `02:42` followed by the NIC's IPv4 address.
 pub const GATEWAY_MAC: [u8; 6] = [0x02, 0x42, 0xff, 0xff, 0xff, 0xff];
 /// Address pools from which subnets are allocated, each with the prefix length of those subnets:
 /// Docker's default pools, then 32,768 small subnets.
@@ -81,21 +82,25 @@ pub struct Network {
     pub range: Subnet,
     /// Addresses that are never allocated, keyed by the name that the client gave each address.
     pub reserved: BTreeMap<String, Ipv4Addr>,
-    /// An internal network has no traffic to or from the outside. Its gateway still resolves names.
+    /// Whether the network is internal, as with `docker network create --internal`: no traffic
+    /// enters or leaves it. Its gateway still resolves names.
     pub internal: bool,
     pub mtu: u16,
     /// Whether the client specified the subnet. Only then may clients request static addresses.
     pub planned: bool,
-    /// The client's options, for inspect. Only [`KeptAddresses::OPTION`] has an effect here.
+    /// The options with which the client created the network, kept for `docker network inspect`.
+    /// Only [`KeptAddresses::OPTION`] takes effect through this map.
     pub options: BTreeMap<String, String>,
     pub meta: Meta,
     /// A number that is unique in the cell, used in interface names and as the VXLAN ID.
     pub number: u32,
-    /// The default trust level, for NICs without their own.
+    /// The network's trust level, which determines the connections that it allows. A NIC's own
+    /// trust level overrides it.
     pub trust: Trust,
     /// The IPv6 subnet. Each NIC's IPv6 address ends with its IPv4 address.
     pub subnet6: Option<Subnet6>,
-    /// The external network's settings. `Some` makes this a container network.
+    /// Set if this is an external network on which container VMs have their own addresses. `None`
+    /// for a network that exists only inside berth.
     pub outer: Option<ExternalNetwork>,
 }
 
@@ -137,7 +142,8 @@ pub struct ExternalNetwork {
     /// Whether addresses come from a DHCP server on the external network, instead of from the
     /// network's range.
     pub dhcp: bool,
-    /// The DNS servers for containers that are not also on a network with a berth gateway.
+    /// The DNS servers for containers on this external network. Not used for a container that is
+    /// also on a network whose gateway berth provides.
     pub dns: Vec<IpAddr>,
 }
 
@@ -153,25 +159,25 @@ pub struct Rates {
 pub struct Attachments {
     pub nics: Vec<Nic>,
     pub ports: Vec<PublishedPort>,
-    /// The external networks that the VM's demand requires only because of the VM's NICs, named as
-    /// in [`crate::Supply::networks`]. Computed by the fleet.
+    /// The external networks that were added to the VM's placement requirements only because the VM
+    /// has NICs on them, named as in [`crate::Supply::networks`]. Computed by the fleet.
     pub uplinks: BTreeSet<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Nic {
     pub network: NetworkId,
-    /// In a command, `UNSPECIFIED` requests an allocated address. On a DHCP network, the address
-    /// stays `UNSPECIFIED` until the server grants a lease.
+    /// The NIC's IPv4 address. In a command, `UNSPECIFIED` asks the fleet to allocate one. On a
+    /// DHCP network, the address stays `UNSPECIFIED` until the server grants a lease.
     pub address: Ipv4Addr,
-    /// Whether the client requested this static address. The address is then reserved only while
-    /// the container runs, so other containers may request it too, unless the network uses
-    /// [`KeptAddresses::All`].
+    /// Whether the client requested the NIC's address as a static address. A static address is
+    /// reserved only while the container runs, so other containers may request it too, unless the
+    /// network uses [`KeptAddresses::All`].
     pub fixed: bool,
     /// In a command, all zeros request the default MAC: `02:42` followed by the IPv4 address.
     pub mac: [u8; 6],
-    /// The interface is `eth<slot>`, and the slot is its VLAN tag. Slot 0 is untagged. The lowest
-    /// free slot is allocated.
+    /// The NIC's number within its VM. The guest's interface is named `eth<slot>`, and uses the
+    /// slot as its VLAN tag, except that slot 0 is untagged. A new NIC gets the lowest free slot.
     pub slot: u8,
     pub aliases: Vec<String>,
     /// Aliases for other containers that only this container sees (`--link`).
@@ -179,10 +185,12 @@ pub struct Nic {
     /// The NIC with the highest priority gets the default route. On a tie, the network whose name
     /// sorts first wins.
     pub priority: i32,
-    /// The network's record. Set only in the assignments that are sent to nodes.
+    /// A copy of the record of the NIC's network. Set only in the assignments that the leader sends
+    /// to nodes.
     pub found: Option<Arc<Network>>,
     pub rates: Rates,
-    /// Overrides the network's trust level.
+    /// The connections that this NIC allows. If set, this overrides the trust level of the NIC's
+    /// network.
     pub trust: Option<Trust>,
 }
 
@@ -207,12 +215,14 @@ pub struct PublishedPort {
     /// The range from which a host port is allocated at each start. `(0, 0)` means 32,768 to
     /// 60,999.
     pub among: (u16, u16),
-    /// The allocated port, or 0 before the first start. If the container's default route is on a
-    /// container network, this is a port on the container's own address there, and not on hosts.
+    /// The allocated public port, or 0 before the container's first start. It is normally a port on
+    /// the hosts. If the container's default route is on an external network, it is instead a port
+    /// on the container's own address in that network.
     pub taken: u16,
 }
 
-/// A port on the hosts. The field order makes conflicting ports adjacent when sorted.
+/// A host port on which a container's port is published. Values sort by protocol, then port, then
+/// address, so entries that could conflict are adjacent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct HostPort {
     pub protocol: Protocol,
@@ -261,7 +271,8 @@ impl Trust {
         }
     }
 
-    /// Whether this level allows outbound connections to the outside.
+    /// Whether this trust level lets a container open connections to destinations outside its
+    /// network.
     pub const fn allows_outbound(self) -> bool {
         match self {
             Trust::Closed | Trust::Peers => false,

@@ -1,4 +1,5 @@
-//! Observations of nodes. Facts are named in the past tense, and the log carries only changes.
+//! The facts that nodes report to the leader about their VMs. Facts are named in the past tense,
+//! and only facts that change the fleet's state enter the replicated log.
 
 use crate::assignment::RunOrder;
 use crate::container::Exit;
@@ -30,24 +31,27 @@ pub enum Fact {
     /// The container VM is not running on this host, and its directory has been deleted from its
     /// datastore.
     Discarded { container: ContainerId },
-    /// A roll call response: this VM runs on the host, whether or not the fleet has a record of it.
+    /// This VM runs on the host, whether or not the fleet has a record of it. Nodes report their
+    /// VMs in this way after the cell's state is restored or recovered (the roll call).
     VmFound(Box<FoundVm>),
     /// The node's roll call response is complete: the preceding `VmFound` facts list all VMs on the
     /// host.
     RollAnswered,
     /// The container's health status has changed.
     VmChecked { container: ContainerId, epoch: Epoch, health: Health },
-    /// An exec process has exited. The fact is only informational, so it is sent once.
+    /// An exec process has exited. The fact is only informational, so it is sent once and not
+    /// resent if it is lost.
     ExecEnded { container: ContainerId, exec: ExecId, code: i32 },
     /// An external DHCP server leased an address to the run's NIC on this network.
     NicLeased { container: ContainerId, epoch: Epoch, network: NetworkId, address: Ipv4Addr },
-    /// The migration has completed, and the target owns the run. Either node may report this. The
-    /// target does so before any other fact about the run.
+    /// The migration has completed, and the VM runs on the target host. Either node may report
+    /// this. The target node reports it before any other fact about the run.
     VmMoved { container: ContainerId, number: MigrationNumber, cost: MigrationCost },
-    /// The migration was aborted permanently, and the source still owns the run. Either node may
-    /// report this. The source does so before it reports the run's exit.
+    /// The migration was aborted for good, and the VM stays on the source host. Either node may
+    /// report this. The source node reports it before it reports the run's exit.
     VmStayed { container: ContainerId, number: MigrationNumber, reason: String },
-    /// The source's migration progress. The fact is only informational, so it is sent once.
+    /// The progress of a migration, reported by its source node. The fact is only informational, so
+    /// it is sent once and not resent if it is lost.
     VmMoving { container: ContainerId, number: MigrationNumber, progress: Progress },
 }
 
@@ -64,8 +68,8 @@ pub struct FoundVm {
 }
 
 impl Report {
-    /// Maximum total size of the facts in one report, because commands have a size limit. A single
-    /// fact may exceed it.
+    /// Maximum total size of the facts in one report, because a report becomes a command in the
+    /// replicated log and commands have a size limit. A report with only one fact may be larger.
     pub const BYTES_MAX: usize = 256 << 10;
 }
 

@@ -21,8 +21,9 @@ use std::str::FromStr;
 pub struct Incarnation(pub u32);
 
 impl Incarnation {
-    /// Returns the next incarnation, which starts at `now`. The value is in seconds since 1970, so
-    /// that two restores from the same backup get different incarnations.
+    /// Returns the cell's next incarnation number, for a restore or recovery at `now`. The number
+    /// is that time in seconds since 1970, so that two restores from the same backup get different
+    /// numbers.
     pub fn next(self, now: Timestamp) -> Incarnation {
         let seconds = u32::try_from(now.0 / 1000).unwrap_or(u32::MAX);
         Incarnation(seconds.max(self.0.saturating_add(1)))
@@ -30,9 +31,10 @@ impl Incarnation {
 
     /// Returns the epoch for the next start of a container VM whose last known epoch is `held`.
     ///
-    /// A cell that was restored from a backup has no record of later starts, but their epochs
-    /// remain on datastores. The new epoch is at least the restore time in milliseconds since 1970.
-    /// That exceeds all earlier epochs, because no VM starts a thousand times per second.
+    /// A cell that was restored from a backup has no record of the starts after that backup, but
+    /// their epochs remain on datastores. The new epoch is therefore at least the restore time in
+    /// milliseconds since 1970. That exceeds all earlier epochs, because an epoch grows by one per
+    /// start, and no VM starts a thousand times per second.
     pub fn epoch_after(self, held: Epoch) -> Epoch {
         held.next().max(self.first_epoch())
     }

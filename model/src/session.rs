@@ -37,14 +37,15 @@ pub enum FromNode {
     Heartbeat { sequence: u64 },
     /// The host's facts have changed.
     Facts(Box<HostFacts>),
-    /// Resent in each new session until it is acknowledged.
+    /// A batch of facts about the node's VMs. The node resends it in each new session until the
+    /// leader acknowledges it.
     Report(Report),
     /// Acknowledges the assignment with this generation.
     Obeyed { generation: Generation },
     /// An assignment update could not be applied, so the node requests the full assignment.
     WholeWanted { reason: String },
-    /// The node's observations of the leases that it watches. Sent only to a leader that has sent a
-    /// `Watch`.
+    /// The status of the other hosts' datastore leases that the leader asked this node to watch.
+    /// Sent only to a leader that has sent a `Watch`.
     Sightings(Vec<LeaseObservation>),
     /// The measured resource usage of each running container VM. Sent only to a leader that has
     /// sent a `Watch`.
@@ -69,12 +70,13 @@ pub enum FromScheduler {
         reason: String,
     },
     Assignment(Box<AssignmentUpdate>),
-    /// Acknowledges a heartbeat. A node that misses acknowledgements searches for a leader before
-    /// its own heartbeat timeout expires.
+    /// The leader's acknowledgement of a heartbeat. A node that stops receiving these searches for
+    /// a new leader before its host would be marked as unresponsive.
     Heard {
         sequence: u64,
     },
-    /// Acknowledges that all facts up to `last` are in the log.
+    /// Acknowledges that the node's reported facts up to sequence number `last` are in the
+    /// replicated log.
     ReportKept {
         last: u64,
     },

@@ -25,27 +25,29 @@ pub const SHARED_VOLUMES_LABEL: &str = "berth.shared-volumes";
 /// Label of a file server. The value is the volume's name.
 pub const FILE_SERVER_LABEL: &str = "berth.file-server";
 
-/// The subnet of every storage network. Guests keep each storage network in its own network
-/// namespace.
+/// The subnet of every shared volume's storage network. All of them can use the same subnet,
+/// because a guest keeps each storage network in its own network namespace.
 pub const SUBNET: Subnet = Subnet { address: Ipv4Addr::new(198, 18, 0, 0), prefix: 21 };
 pub const GATEWAY: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
 pub const SERVER: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 2);
-/// The addresses of clients that may write.
+/// The part of a storage network's subnet whose NFS clients may write to the shared volume.
 pub const WRITERS: Subnet = Subnet { address: Ipv4Addr::new(198, 18, 0, 0), prefix: 22 };
-/// The addresses of read-only clients.
+/// The part of a storage network's subnet whose NFS clients may only read the shared volume.
 pub const READERS: Subnet = Subnet { address: Ipv4Addr::new(198, 18, 4, 0), prefix: 22 };
 /// The volume's directory in the file server's export.
 pub const DIRECTORY: &str = "volume";
 
-/// The ID of a storage network is the volume's ID followed by this suffix. Switches distinguish
-/// networks by the first 16 bytes of their IDs.
+/// The ID of a shared volume's storage network is the volume's ID followed by this suffix. The
+/// volume's ID comes first, because switches distinguish networks by the first 16 bytes of their
+/// IDs.
 const NETWORK_SUFFIX: [u8; 16] = *b" storage network";
 
 /// A container VM's NIC on the storage network of a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StorageLink {
     pub address: Ipv4Addr,
-    /// The NIC's slot; see [`Nic::slot`]. Never 0, so the NIC is a VLAN.
+    /// The storage NIC's number within its VM; see [`Nic::slot`]. Never 0, so the NIC is always a
+    /// VLAN on the VM's network device.
     pub slot: u8,
 }
 
@@ -54,8 +56,9 @@ impl StorageLink {
         self.address != SERVER
     }
 
-    /// Returns the NIC's MAC address. It differs between volumes, because a host's kernel may see
-    /// several storage networks on one bridge.
+    /// Returns the storage NIC's MAC address. The MAC includes part of the volume's ID, because all
+    /// storage networks use the same IP addresses, and a host's kernel may see several of them on
+    /// one bridge.
     pub fn mac(&self, volume: VolumeId) -> [u8; 6] {
         let ([a, b, c, ..], [.., high, low]) = (*volume.as_bytes(), self.address.octets());
         [0x06, a, b, c, high, low]
@@ -92,7 +95,8 @@ impl NetworkId {
         NetworkId::from_bytes(bytes)
     }
 
-    /// The volume of a storage network. `None` for all other networks.
+    /// If this is the ID of a shared volume's storage network, returns that volume. `None` for all
+    /// other networks.
     pub fn shared_volume(&self) -> Option<VolumeId> {
         let rest = self.as_bytes().strip_suffix(&NETWORK_SUFFIX)?;
         rest.try_into().ok().map(VolumeId::from_bytes)
@@ -122,7 +126,8 @@ pub fn client_place() -> VolumePlace {
 
 /// The storage NICs of the mounts in `ContainerSpec::volumes` or `GuestSpec::volumes`.
 pub fn storage_links(mounts: &[String]) -> BTreeMap<VolumeId, StorageLink> {
-    // Filter by substring before parsing, which is slower, because this runs on every state change.
+    // Skip mounts without a `link` field by a substring search, which is faster than parsing them.
+    // This function runs on every state change of a container VM.
     let linked = mounts.iter().filter(|text| text.contains(r#""link":"#));
     let links = linked.filter_map(|text| match Mount::read(text) {
         Mount::Volume(mount) => Some((mount.volume, mount.link?)),

@@ -7,10 +7,12 @@
 use crate::container::ContainerVm;
 use crate::units::Timestamp;
 
-/// Label with the expiry time of the lease, in milliseconds since 1970.
+/// Label of a system VM (a file server or builder) that holds the time until which the VM counts as
+/// in use, in milliseconds since 1970.
 pub const IN_USE_LABEL: &str = "berth.in-use-until";
 pub const LEASE_MS: u64 = 15_000;
-/// How long a drain waits for a system VM that is in use.
+/// How long the drain of a host waits for a system VM that is in use for a file transfer or a
+/// build.
 pub const DRAIN_WAIT_MS: u64 = 600_000;
 
 impl ContainerVm {

@@ -92,8 +92,9 @@ impl Bytes {
         self.0.div_ceil(1 << 20)
     }
 
-    /// Rounds up to the precision of the displayed form. Use this for required amounts and
-    /// suggested reductions, which must never be displayed too small.
+    /// Rounds up to the precision with which sizes are displayed: a tenth of the unit. Use this for
+    /// the amounts in messages that say how much is required or how much to reduce, because display
+    /// rounds down and would understate them.
     pub fn rounded_up(self) -> Bytes {
         let size = 1_u128 << (10 * self.unit());
         let tenths = (u128::from(self.0) * 10).div_ceil(size);
@@ -119,8 +120,9 @@ impl fmt::Display for Bytes {
         let unit = self.unit();
         let size = 1_u64 << (10 * unit);
         let whole = self.0 / size;
-        // A tenth of a unit is not a whole number of bytes, so tolerate a shortfall of less than
-        // one byte.
+        // Compute the decimal digit, allowing the value to be less than one byte short of a tenth.
+        // A tenth of a binary unit is not a whole number of bytes, so a parsed `1.1g` would
+        // otherwise be displayed as `1 GiB`.
         let tenth = ((self.0 % size + 1) * 10 - 1) / size;
         if unit == 0 || tenth == 0 {
             write!(f, "{whole} {}", UNITS[unit])
@@ -207,8 +209,8 @@ mod tests {
             assert_eq!(bytes.rounded_up().to_string(), expected);
         }
         for tenths in 10..100 {
-            // The value that parsing `1.1g` yields: a tenth of a unit is rounded down to whole
-            // bytes.
+            // The size that parsing a text such as `1.1g` yields: the exact value, rounded down to
+            // whole bytes.
             let written = Bytes(Bytes::gib(tenths).0 / 10);
             let expected = match tenths % 10 {
                 0 => format!("{} GiB", tenths / 10),

@@ -40,8 +40,9 @@ pub const DEFAULT_STORE: &str = "default";
 /// Minimum size of a volume's disk. A smaller disk cannot hold a journaling file system.
 pub const SIZE_MIN: Bytes = Bytes::mib(16);
 pub const SIZE_MAX: Bytes = Bytes::gib(16 << 10);
-/// Series name (name prefix) for manual snapshots and backups that were given no name. No schedule
-/// may have this name, because the schedule's retention limit would delete the manual ones.
+/// Name prefix for the snapshots and backups that a user takes without giving a name. No schedule
+/// may have this name: a schedule's retention limit applies to everything with its name as prefix,
+/// and would delete the manual snapshots and backups.
 pub const MANUAL: &str = "manual";
 /// Maximum number of snapshots per volume.
 pub const SNAPSHOTS_MAX: usize = 64;
@@ -51,7 +52,7 @@ pub struct Volume {
     pub id: VolumeId,
     /// The volume's name, unique within its endpoint.
     pub name: String,
-    /// Label of the store in which the volume was created.
+    /// Label of the volume store in which the volume was created.
     pub store: String,
     /// The volume's storage location.
     pub place: VolumePlace,
@@ -62,14 +63,16 @@ pub struct Volume {
     /// Whether the volume was created for one container and is removed with that container.
     pub anonymous: bool,
     pub state: VolumeState,
-    /// Epoch of the latest run that mounts the volume writable, or `Epoch(0)` before the first such
-    /// run.
+    /// Epoch of the latest container run that mounted the volume writable, or `Epoch(0)` before the
+    /// first such run.
     pub epoch: Epoch,
     /// Snapshots in the volume's disk, oldest first, as last reported by a node.
     pub snapshots: Vec<VolumeSnapshot>,
-    /// Start time of the last backup, keyed by `store/series`.
+    /// Start time of the volume's last backup in each series, keyed by `<backup store>/<series>`. A
+    /// series is the set of backups with the same name prefix, such as `nightly`.
     pub backups: BTreeMap<String, Timestamp>,
-    /// The current or most recent job.
+    /// The volume's current or most recent long-running operation, such as a snapshot, backup or
+    /// move.
     pub job: Option<VolumeJob>,
     pub meta: Meta,
 }
@@ -115,8 +118,9 @@ impl Volume {
         Bytes(self.size.0.saturating_mul(disks))
     }
 
-    /// Returns the space that the volume is charged on each datastore. During a `Move` or `Clear`
-    /// job, the second datastore is charged the same amount. Empty for NFS.
+    /// Returns the space that is accounted to the volume on each datastore. During a `Move` or
+    /// `Clear` job, the job's other datastore is charged the same amount as the volume's own. Empty
+    /// for an NFS volume.
     pub fn charges(&self) -> impl Iterator<Item = (DatastoreId, Bytes)> + use<> {
         let own = self.datastore();
         let other = own.and_then(|_| self.work()?.datastore());
@@ -145,8 +149,8 @@ pub enum JobState {
     Going {
         permille: u16,
     },
-    /// Cancellation was requested. The node that runs the job reports whether the request came too
-    /// late.
+    /// Cancellation of the job was requested. The node that runs the job then reports whether it
+    /// stopped the job, or the job had already completed.
     Cancelled,
     /// The job succeeded. `note` is a human-readable remark and may be empty.
     Done {
@@ -158,7 +162,8 @@ pub enum JobState {
 }
 
 impl JobState {
-    /// Whether the job is unfinished. A cancelled job is unfinished until it has ended cleanly.
+    /// Whether the job is unfinished. A job in the state `Cancelled` is still unfinished, because
+    /// its node has yet to report how it ended.
     pub const fn is_in_progress(&self) -> bool {
         match self {
             JobState::Going { .. } | JobState::Cancelled => true,
@@ -169,8 +174,8 @@ impl JobState {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum VolumeWork {
-    /// Takes a snapshot and retains `keep` snapshots of its [`series`], or all of them if `keep`
-    /// is 0.
+    /// Takes a snapshot, then retains only `keep` of the snapshots with the same name prefix
+    /// ([`series`]), or all of them if `keep` is 0.
     Snapshot {
         name: String,
         keep: u16,
@@ -178,7 +183,8 @@ pub enum VolumeWork {
     DropSnapshot {
         name: String,
     },
-    /// Takes a backup and retains `keep` backups of its series, or all of them if `keep` is 0.
+    /// Takes a backup, then retains only `keep` of the backups with the same name prefix
+    /// ([`series`]), or all of them if `keep` is 0.
     BackUp {
         store: String,
         name: String,
@@ -202,8 +208,8 @@ pub enum VolumeWork {
     Move {
         to: DatastoreId,
     },
-    /// Follows a move and deletes the files that the move left on `datastore`. The job then ends in
-    /// state `end`.
+    /// The cleanup step after a `Move` of the volume: deletes the files that the move left behind
+    /// on `datastore`. The job then ends in the state `end`.
     Clear {
         datastore: DatastoreId,
         end: JobState,
@@ -288,11 +294,13 @@ pub fn is_manual_backup(backup: &str) -> bool {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum VolumeState {
-    /// The volume is recorded and charged. The first container start creates its disk.
+    /// The volume exists in the fleet and its size is accounted for, but it has no disk yet. The
+    /// first start of a container that mounts the volume creates the disk.
     Planned,
     /// The disk exists. A missing disk is an error and is never recreated.
     Ready,
-    /// The volume's name can be reused, and a node is deleting the disk.
+    /// The volume has been removed, and a node is deleting its disk. The volume's name can already
+    /// be reused.
     Removing,
 }
 
@@ -345,7 +353,7 @@ pub enum StorePlace {
         datastore: DatastoreId,
         folder: String,
     },
-    /// Any datastore of this class.
+    /// The store creates volumes on any datastore of this storage class, such as `ssd`.
     Class {
         class: String,
         folder: String,
@@ -357,7 +365,8 @@ impl StorePlace {
     /// Wildcard class that matches every datastore.
     pub const ANY_CLASS: &str = "*";
 
-    /// Whether a store of class `own` can use a datastore of `class`.
+    /// Whether a volume store that is configured for the storage class `own` can use a datastore
+    /// whose storage class is `class`.
     pub fn class_matches(own: &str, class: &str) -> bool {
         own == class || own == Self::ANY_CLASS
     }
@@ -389,7 +398,8 @@ impl StorePlace {
         }
     }
 
-    /// Whether a volume at `place`, on a datastore of `class`, belongs to this store.
+    /// Whether a volume at `place`, on a datastore of the storage class `class`, belongs to this
+    /// volume store.
     pub fn holds(&self, place: &VolumePlace, class: &str) -> bool {
         match (self, place) {
             (
@@ -426,13 +436,15 @@ pub struct VolumeMount {
     pub read_only: bool,
     /// Whether to populate an empty volume with the image's files at `path`.
     pub copy: bool,
-    /// The volume was created anonymous but is mounted by name, so it is not removed with this container.
+    /// Whether the container mounts an anonymous volume by its generated name. Such a volume is not
+    /// removed with this container.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keep: bool,
     /// The file or directory that is mounted, relative to the volume's root; empty for the whole volume.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub subpath: String,
-    /// Set by the fleet if the volume is shared.
+    /// The container VM's NIC on the volume's storage network. The fleet sets this if the volume is
+    /// shared through a file server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub link: Option<StorageLink>,
     /// The fleet's record of the volume. Set only in messages to nodes and guests.
@@ -474,8 +486,8 @@ impl Mount {
         }
     }
 
-    /// Whether the mount is a copy of a pushed file or the marker of a privileged container. Both
-    /// need feature level 8.
+    /// Whether this entry is a read-only copy of an uploaded (pushed) file, or the special device
+    /// entry that marks a privileged container. Both need feature level 8.
     pub fn is_copy_or_privileged(&self) -> bool {
         matches!(self, Mount::Copy(_)) || *self == Mount::Device(Device::privileged())
     }

@@ -59,8 +59,8 @@ pub fn check_bodies(document: &Value) {
     }
 }
 
-/// Checks that every operation with a body or a non-boolean query parameter is tested with an
-/// invalid value.
+/// Checks that every Docker API operation with a body or a non-boolean query parameter has a test
+/// case that sends an invalid value.
 pub fn check_wrong_values_are_tried(document: &Value) {
     for (operation, _) in QUERIES {
         let takes_values = parameters(document, operation)
@@ -109,8 +109,9 @@ fn walk(document: &Value, schema: &Value, path: &str, seen: &[&str], found: &mut
     if schema["items"].is_object() {
         walk(document, &schema["items"], &format!("{path}[]"), seen, found);
     }
-    // Do not descend into maps of lists, such as port bindings. `PortBinding` has named fields, but
-    // berth's field table lists only the map, because refusing the map also refuses its contents.
+    // Descend into a map only if its values are objects, and not if they are lists, as in port
+    // bindings. `PortBinding` has named fields, but berth's table of request fields lists only the
+    // map, because refusing the map also refuses its contents.
     if schema["additionalProperties"]["$ref"].is_string() {
         walk(document, &schema["additionalProperties"], &format!("{path}{{}}"), seen, found);
     }

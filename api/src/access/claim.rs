@@ -1,12 +1,14 @@
-//! The identity that a request claims, derived from its connection and headers. Pure.
+//! The identity that a request claims, derived from its connection and headers. Performs no I/O.
 //!
-//! A plain connection comes from this machine, so its client counts as the local user. That does
-//! not hold for relayed requests: those from a web page (`Origin`, or a rebound DNS name in `Host`)
-//! or from a proxy. They are unauthenticated until they present a credential. Programs also send
-//! `Origin` when they open a websocket, and its value distinguishes them from web pages.
+//! A connection without TLS comes from this machine, so its client counts as the local user. The
+//! exceptions are requests that a browser sends for a web page (recognized by `Origin`, or by a
+//! rebound DNS name in `Host`) and requests that a proxy forwards. These are unauthenticated unless
+//! they present a credential. Programs other than browsers also send `Origin` when they open a
+//! websocket, but its value distinguishes them from web pages.
 //!
-//! A browser presents a client certificate without asking the page, so a page's request is not
-//! authenticated by one either. Pages, including the console, must send a token.
+//! A browser presents its client certificate for any page's requests, so a client certificate does
+//! not authenticate a request from a web page either. Pages, including berth's console, must send a
+//! token.
 
 use super::Denied;
 use berth_model::auth::certificate::{Certificate, CertificateSubject};
@@ -86,8 +88,9 @@ fn is_from_page<'a>(header: impl Fn(&str) -> Option<&'a str>) -> bool {
         || header("origin").is_some_and(is_foreign)
 }
 
-/// Whether a web page may be served for a request. On a plain listener, a public DNS name in `Host`
-/// comes from DNS rebinding unless a proxy forwarded the request.
+/// Whether a web page may be served in response to this request. Over a connection without TLS, a
+/// public DNS name in `Host` indicates DNS rebinding, so the page is refused unless a proxy
+/// forwarded the request.
 pub fn may_serve_page<'a>(
     connection: &Connection,
     header: impl Fn(&str) -> Option<&'a str>,
@@ -103,10 +106,11 @@ fn is_from_local_program<'a>(header: impl Fn(&str) -> Option<&'a str>) -> bool {
         && PROXY_HEADERS.iter().all(|name| header(name).is_none())
 }
 
-/// Whether the request is a websocket upgrade whose `Origin` matches its `Host`. The only web page
-/// with that origin is the console, which opens no websockets. Another server's page cannot obtain
-/// the origin by DNS rebinding, because the host must be an IP address or localhost. Pages can send
-/// `Upgrade` only by opening a websocket.
+/// Whether the request is a websocket upgrade whose `Origin` matches its `Host`, which shows that
+/// it comes from a program and not from a web page. The only page with that origin is berth's
+/// console, which opens no websockets. Another server's page cannot obtain that origin by DNS
+/// rebinding, because `Host` must be an IP address or localhost. A page can send `Upgrade` only by
+/// opening a websocket.
 fn is_own_websocket<'a>(origin: &str, header: impl Fn(&str) -> Option<&'a str>) -> bool {
     let Some(host) = header("host") else { return false };
     let is_websocket = |protocol: &str| protocol.eq_ignore_ascii_case("websocket");

@@ -19,7 +19,8 @@ const DELAY_MAX: Duration = Duration::from_secs(2);
 /// Per-endpoint rate limit for requests whose cost grows with the size of the cell.
 const COSTLY_PER_SECOND: u32 = 10;
 
-/// The class of requests that a rate limit applies to.
+/// Selects which of an endpoint's requests a rate limit counts: all requests, or only the costly
+/// ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Requests {
     All,
@@ -31,19 +32,21 @@ pub(super) enum Requests {
 pub enum Slot {
     DockerConnection,
     EventStream,
-    /// An item of a placement request that is in progress or waiting for capacity.
+    /// One VM requested in a placement call that is in progress or waiting for capacity.
     PlacementItem,
 }
 
 #[derive(Debug, Default)]
 pub struct TenantLimits {
-    /// The theoretical arrival time of each endpoint's next request (GCRA).
+    /// The state of each endpoint's rate limits under the generic cell rate algorithm (GCRA): the
+    /// time at which its next request would arrive if it sent at exactly the allowed rate.
     arrivals: DashMap<(EndpointId, Requests), Instant>,
     slots: DashMap<(EndpointId, Slot), Arc<Semaphore>>,
 }
 
 impl TenantLimits {
-    /// Counts a request at `now`, and returns how long it must wait.
+    /// Counts a request that arrives at `now` against the endpoint's rate limit, and returns how
+    /// long the request must be delayed to stay within that limit.
     pub(super) fn delay(
         &self,
         key: (EndpointId, Requests),
@@ -70,8 +73,8 @@ impl TenantLimits {
         Ok(())
     }
 
-    /// Acquires `count` of the endpoint's `limit` slots of this kind. Dropping the permit releases
-    /// them.
+    /// Acquires `count` units of the replica resource `slot` for the endpoint, which may hold at
+    /// most `limit` units at once. Dropping the returned permit releases the units.
     pub fn take(
         &self,
         endpoint: EndpointId,

@@ -33,7 +33,8 @@ use std::time::Duration;
 /// Certificate roles that the APIs accept.
 pub const ROLES: [Role; 2] = [Role::Client, Role::Endpoint];
 
-/// Maximum time that a stream may outlive an expired token.
+/// Interval at which the credential of an open stream is checked again, and so the longest time
+/// that a stream stays open after its token has expired.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// An authenticated caller.
@@ -48,12 +49,12 @@ pub struct Caller {
 /// The access that an operation requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequiredAccess {
-    /// No authentication, as for load balancer probes.
+    /// The operation requires no authentication. An example is a load balancer's health probe.
     Nothing,
     /// Requires this role with cell-wide scope.
     Cell(Access),
-    /// Requires this role on an endpoint. The operation shows and changes only the caller's
-    /// objects.
+    /// Requires this role on at least one endpoint. The operation shows and changes only the
+    /// objects that the caller may access.
     Endpoint(Access),
 }
 
@@ -142,7 +143,8 @@ impl Caller {
             }
             // A token can expire without any change to the fleet, so also recheck on a timer.
             if let Ok(Err(_)) = tokio::time::timeout(RECHECK_INTERVAL, fleets.changed()).await {
-                // The scheduler is shutting down, which ends its streams anyway.
+                // The channel of fleet updates has closed, so the scheduler is shutting down. Never
+                // resolve, because the shutdown ends the caller's streams anyway.
                 return std::future::pending().await;
             }
         }
@@ -176,9 +178,9 @@ pub async fn identify(
     resolve_claim(&claim, &fleet)
 }
 
-/// Applies the request rate limit of the claimed identity's endpoint. Uses this replica's local
-/// state, so a flood of requests causes no read-index traffic. Also returns the caller as resolved
-/// from that state.
+/// Applies the request rate limit of the endpoint to which the request's credential belongs. Looks
+/// the credential up in this replica's local state, so a flood of requests causes no Raft
+/// read-index traffic. Also returns the caller that this lookup found, if any.
 pub async fn throttle(
     scheduler: &Scheduler,
     limits: &TenantLimits,
@@ -230,8 +232,8 @@ async fn read_newest_fleet(
     scheduler: &Scheduler,
     consistency: Consistency,
 ) -> Result<Arc<Fleet>, ReadError> {
-    // Without a leader, answer stale reads locally. Otherwise they could fill the queue of reads
-    // that wait for a leader.
+    // If the cell has no leader and the request allows a stale read, use this replica's local state
+    // at once. Otherwise such requests could fill the queue of reads that wait for a leader.
     if consistency == Consistency::Stale && scheduler.replica().leader.is_none() {
         return Ok(scheduler.read(Consistency::Stale).await?.fleet);
     }

@@ -13,7 +13,8 @@ pub(super) struct RotatingFile {
     path: PathBuf,
     file: File,
     size: u64,
-    /// The last line was cut short by a crash or a full disk.
+    /// Whether the file's last line is incomplete, because a crash or a full disk interrupted its
+    /// write.
     is_torn: bool,
     file_bytes: u64,
     files: u32,

@@ -1,8 +1,8 @@
 //! The audit log of one replica: a JSON line for each change, denial, exec, attach and copy.
 //!
 //! Guarantees: an entry has no body, header or secret. A request whose client disconnects is
-//! recorded too. Requests with a 4xx status have their own files, so a flood of them cannot
-//! rotate changes away.
+//! recorded too. Requests with a 4xx status are logged in separate files, so a flood of them cannot
+//! push the entries for changes out of the log through rotation.
 //!
 //! Does not: replicate entries, or sync each one to disk.
 
@@ -23,7 +23,8 @@ pub struct AuditOptions {
     pub directory: PathBuf,
     /// A file is rotated before it would exceed this size.
     pub file_bytes: u64,
-    /// The number of files to keep, for changes and for denials each.
+    /// The number of audit log files to keep. The limit applies separately to the log of changes
+    /// and to the log of denied requests.
     pub files: u32,
 }
 
@@ -66,7 +67,8 @@ impl AuditLog {
     ) -> io::Result<(Vec<AuditEntry>, bool)> {
         let mut all = Vec::new();
         for log in [&self.changes, &self.denials] {
-            // Open files survive a rotation, so they are read without the lock.
+            // Hold the lock only while opening the log's files. An open file stays readable even if
+            // a rotation renames or deletes it.
             let files = lock(log).open_all()?;
             all.extend(files::newest(files, limit + 1, &predicate)?);
         }

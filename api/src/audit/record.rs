@@ -20,7 +20,8 @@ const OBJECT_MAX: usize = 512;
 pub(crate) struct AuditRecord {
     log: Option<Arc<AuditLog>>,
     entry: AuditEntry,
-    /// Whether to write the entry even if the request is not denied.
+    /// Whether the request is always written to the audit log. If false, it is written only if it
+    /// is denied.
     is_audited: bool,
     is_tenant: bool,
 }
@@ -62,8 +63,8 @@ impl AuditRecord {
         }
     }
 
-    /// Sets the entry's endpoint, unless the caller is a tenant. A tenant's entry stays under the
-    /// tenant's own endpoint, so that no other tenant can read it.
+    /// Sets the endpoint under which the audit entry is recorded, unless the caller is a tenant. A
+    /// tenant's entry stays under the tenant's own endpoint, so that no other tenant can read it.
     pub fn set_endpoint(&mut self, fleet: &Fleet, id: EndpointId) {
         if let Some(endpoint) = fleet.endpoint(id).filter(|_| !self.is_tenant) {
             self.entry.endpoint.clone_from(&endpoint.name);
@@ -71,7 +72,8 @@ impl AuditRecord {
         }
     }
 
-    /// Appends an object name from the request. Skips text that may contain a URL's credentials.
+    /// Adds the name of an object that the request refers to, such as an image, to the audit entry.
+    /// Skips a name that may contain a URL's credentials.
     pub fn add_object(&mut self, name: &str) {
         let is_credential = name.matches('@').count() > name.matches("@sha256:").count();
         if name.is_empty() || is_credential {
@@ -83,7 +85,8 @@ impl AuditRecord {
         object.extend(separator.chars().chain(name.chars()).take(remaining));
     }
 
-    /// Records a request that failed after its status line was sent.
+    /// Marks the audit entry as failed with `status`. For a request that failed after the
+    /// response's status line had been sent.
     pub fn fail(mut self, status: u16) {
         (self.entry.result, self.entry.status) = (FAILED.to_owned(), Some(status));
     }

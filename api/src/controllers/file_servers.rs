@@ -1,5 +1,5 @@
 //! Removes the file servers of unused shared volumes, and starts missing file servers, for example
-//! after a restart policy has started a client.
+//! after a restart policy has started a container that mounts a shared volume.
 
 use super::{Controllers, is_leader, submit_own};
 use crate::listener::stopped;

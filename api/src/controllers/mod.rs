@@ -81,7 +81,8 @@ async fn submit_own(controllers: &Controllers, body: CommandBody) -> Result<(), 
     submit_once(controllers, None, body).await
 }
 
-/// Like [`submit_own`]. Only the first command with a given key takes effect.
+/// Like [`submit_own`], but with an idempotency key, so that only the first command with that key
+/// takes effect.
 async fn submit_once(
     controllers: &Controllers,
     key: Option<IdempotencyKey>,
@@ -100,8 +101,9 @@ async fn submit_once(
     controllers.scheduler.submit(request).await.map(drop)
 }
 
-/// Returns an in-service host that satisfies `fits`. The choice is deterministic for a given
-/// `purpose` and set of hosts.
+/// Returns a host that is connected, is not in maintenance, and satisfies `fits`. Hosts are ranked
+/// by a hash of their ID and the string `purpose`, so the same `purpose` and set of hosts always
+/// give the same choice.
 pub fn host_matching<'a>(
     fleet: &'a Fleet,
     purpose: &str,

@@ -80,8 +80,8 @@ impl Default for Confinement {
 }
 
 impl Confinement {
-    /// Converts to the stored form. The default, which nearly all container VMs use, becomes
-    /// `None`.
+    /// Converts these settings to the form that a `ContainerSpec` stores. The default settings,
+    /// which nearly all container VMs use, become `None`.
     pub fn boxed(self) -> Option<Box<Confinement>> {
         (self != DEFAULT).then(|| Box::new(self))
     }
@@ -159,7 +159,8 @@ impl UlimitResource {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limits {
     pub memory: Option<Bytes>,
-    /// In thousandths of a CPU. `None` for a whole number of vCPUs, which needs no cgroup limit.
+    /// The cgroup's CPU limit, in thousandths of a CPU. `None` if the container has a whole number
+    /// of CPUs, because the VM's vCPU count then enforces the limit.
     pub cpu: Option<crate::units::MilliCpus>,
     pub pids: Option<u64>,
     /// The vCPUs that the container may use, in cpuset format. See [`Confinement::cpus`].

@@ -10,7 +10,7 @@ pub const DEVICES_LABEL: &str = "berth.devices";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Device {
     pub kind: DeviceKind,
-    /// `None` matches every number.
+    /// The device's major number. `None` matches every major number.
     pub major: Option<u32>,
     pub minor: Option<u32>,
     /// A bit set of [`Self::MKNOD`], [`Self::READ`] and [`Self::WRITE`].
@@ -34,8 +34,8 @@ impl Device {
     pub const WRITE: u8 = 4;
     pub const FULL_ACCESS: u8 = Self::MKNOD | Self::READ | Self::WRITE;
 
-    /// Returns the entry that marks a privileged container. Such a container has all devices, and
-    /// can write `/sys` and its cgroup.
+    /// Returns the special device rule that marks a container as privileged. Such a container has
+    /// all devices, and can write `/sys` and its cgroup.
     pub fn privileged() -> Device {
         let (kind, access) = (DeviceKind::All, Device::FULL_ACCESS);
         Device { kind, major: None, minor: None, access, path: "/dev".to_owned() }

@@ -20,12 +20,13 @@ use crate::ids::{ContainerId, ExecId};
 use crate::stream::{OutputStream, bytes};
 use serde::{Deserialize, Serialize};
 
-/// The initial output credit, and the maximum output in flight. The equivalent for stdin is
+/// Flow-control window for an exec's output: the bytes that the agent may send at first, and the
+/// most that may be in flight to the node. The equivalent for stdin is
 /// [`crate::guest::STDIN_WINDOW`].
 pub const OUTPUT_WINDOW: u64 = 256 << 10;
 
-/// Returns the credit that one output chunk consumes: its length plus a fixed overhead, so that a
-/// flood of small chunks is bounded too.
+/// Returns how much of the flow-control window one chunk of exec output uses: its length plus a
+/// fixed overhead, so that a flood of small chunks is bounded too.
 pub const fn output_cost(length: usize) -> u64 {
     length as u64 + 64
 }
@@ -64,7 +65,7 @@ pub enum FromExec {
         #[serde(with = "bytes")]
         bytes: Vec<u8>,
     },
-    /// Raises the stdin credit to a cumulative total of `upto` bytes.
+    /// Lets the node send stdin to the exec until the total sent reaches `upto` bytes.
     StdinCredit {
         upto: u64,
     },
@@ -87,7 +88,6 @@ pub struct ExecSpec {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExecState {
     pub spec: ExecSpec,
-    /// The status of the exec.
     pub standing: ExecStatus,
 }
 
@@ -108,15 +108,16 @@ pub enum ExecStatus {
 }
 
 impl ExecId {
-    /// Generates a new exec ID. The first half equals the first half of the container's ID, so that
-    /// any replica can find the exec's host.
+    /// Generates a new exec ID whose first half equals the first half of the container's ID. Any
+    /// replica can thus find the container, and its host, from the exec ID alone.
     pub fn within(container: ContainerId, source: &mut impl rand::RngCore) -> ExecId {
         let mut bytes = *container.as_bytes();
         source.fill_bytes(&mut bytes[16..]);
         ExecId::from_bytes(bytes)
     }
 
-    /// Returns the prefix of the container's ID, in hex.
+    /// Returns the first half of the ID of the exec's container, in hex. The exec ID begins with
+    /// those bytes.
     pub fn container_prefix(&self) -> String {
         hex::encode(&self.as_bytes()[..16])
     }

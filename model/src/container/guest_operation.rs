@@ -23,7 +23,8 @@ pub enum GuestOperation {
     /// Reads a tar archive and unpacks it into the directory `path`.
     Unpack {
         path: String,
-        /// Refuse to replace a directory with a non-directory, or the reverse.
+        /// Whether an archive entry is refused if it would replace a directory with a
+        /// non-directory, or a non-directory with a directory.
         keep_kinds: bool,
         /// The owner of the extracted files, as a Docker user string. `None` keeps the owners in
         /// the archive.
@@ -34,15 +35,17 @@ pub enum GuestOperation {
     Export,
     /// Writes the files that differ from the image as a tar archive, in the image layer format.
     PackChanges,
-    /// An operation on pushed files.
+    /// An operation on the files that clients have uploaded to the endpoint as bind mount sources
+    /// (pushed files).
     Files(FilesOperation),
     /// Relays the operation's input and output to a Unix socket, once the socket accepts
     /// connections. Also updates the socket's modification time, so that the server can see when it
     /// was last used.
     Connect { path: String },
-    /// Like `Unpack`, for a stopped container whose mounts are not all available. Entries for a
-    /// shared volume are returned for the API to forward: for each such mount, in order, the
-    /// operation writes a length (32 bits, little-endian) and a tar archive.
+    /// Like `Unpack`, for a stopped container whose mounts are not all available. Archive entries
+    /// that belong on a shared volume are returned to the API server, which forwards them to that
+    /// volume. For each mount of a shared volume, in the order of `mounts`, the operation outputs a
+    /// length (32 bits, little-endian) and a tar archive.
     UnpackOffline {
         path: String,
         keep_kinds: bool,
@@ -78,7 +81,8 @@ pub struct OfflineMount {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OfflineAccess {
-    /// The mount is present during the offline inspection.
+    /// The mount is present in the VM that is booted to access the stopped container's files, so it
+    /// can be written directly.
     Direct,
     /// The mount is on a shared volume. `is_new` means that the container's first start has yet to
     /// populate the volume from the image.
@@ -92,8 +96,8 @@ pub enum OfflineAccess {
 /// A process of the container.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcessInfo {
-    /// The PID in the container's PID namespace. In `parent`, 0 means a process outside the
-    /// container.
+    /// The PID in the container's PID namespace. The `parent` field uses the same namespace, and is
+    /// 0 if the parent is outside the container.
     pub pid: u32,
     pub parent: u32,
     pub uid: u32,

@@ -14,7 +14,8 @@ pub struct HealthCheck {
     pub interval_ms: u64,
     /// A check that runs longer than this fails.
     pub timeout_ms: u64,
-    /// Failures during this period after the start are ignored, until the first successful check.
+    /// Length of the grace period after the container starts. Failed checks in this period are
+    /// ignored, unless a check has already succeeded.
     pub start_period_ms: u64,
     /// The interval between checks during the start period.
     pub start_interval_ms: u64,
@@ -57,7 +58,7 @@ impl Health {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HealthReport {
     pub health: Health,
-    /// Number of consecutive failures.
+    /// Number of consecutive failed health checks.
     pub failing: u32,
     /// The latest results, oldest first. At most [`HealthCheck::LOG_MAX`].
     pub log: Vec<CheckResult>,

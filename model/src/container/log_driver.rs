@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LogDriver {
-    /// Output is stored with the container for `docker logs`. `most` is the number of newest bytes
-    /// retained per run, or `None` for the host's limit.
+    /// Output is stored with the container for `docker logs`. Only the newest `most` bytes of each
+    /// run's output are retained. If `most` is `None`, the host's limit applies.
     Kept {
         most: Option<Bytes>,
     },
@@ -43,7 +43,7 @@ pub enum SyslogServer {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SyslogFormat {
-    /// Like RFC 3164, but without the host name.
+    /// The syslog message format of RFC 3164, but without the host name.
     #[default]
     Plain,
     Rfc3164,

@@ -51,15 +51,16 @@ pub use crate::compat::in_container::*;
 
 /// Container label that selects how the VM boots. [`COLD_BOOT`] is its only value.
 pub const BOOT_LABEL: &str = "berth.boot";
-/// The VM boots from scratch instead of from a template, so it shares nothing with other VMs, not
-/// even its kernel's memory layout.
+/// Value of the `berth.boot` label that makes the VM boot from scratch instead of from a template
+/// VM. It then shares nothing with other VMs, not even its kernel's memory layout.
 pub const COLD_BOOT: &str = "cold";
 
 /// Returns a warning for each `berth.*` label that has no effect on a container. The labels under
 /// `berth.ha` are validated when the container is created.
 pub fn label_warnings(labels: &BTreeMap<String, String>) -> Vec<String> {
     const RECOGNIZED: [&str; 3] = ["boot", "cluster", "ha"];
-    // `docker inspect` adds these labels, and a client that re-creates a container copies them all.
+    // `docker inspect` adds these `berth.*` labels to its output. They cause no warning, because a
+    // client that re-creates a container from that output copies them all.
     const ADDED_BY_INSPECT: [&str; 3] = ["host", "datastore", "delta-replaced"];
     let is_copied = labels.contains_key("berth.host") && labels.contains_key("berth.datastore");
     let is_known = |name: &str| {
@@ -87,7 +88,7 @@ pub struct ContainerVm {
     pub name: String,
     pub spec: Arc<ContainerSpec>,
     pub state: VmState,
-    /// The epoch of the latest start, `Epoch(0)` before the first.
+    /// The epoch (run number) of the VM's latest start. `Epoch(0)` before the first start.
     pub epoch: Epoch,
     /// The datastore for the delta disk and the log, chosen at creation.
     pub datastore: Option<DatastoreId>,
@@ -95,29 +96,33 @@ pub struct ContainerVm {
     pub last_host: Option<HostId>,
     /// The NUMA nodes to which the VM's CPUs and memory are bound while it is on a host.
     pub numa: NumaNodes,
-    /// The reservation whose capacity the VM was created to use. The reservation is released when
-    /// the VM is placed.
+    /// The reservation that holds capacity for this VM, if the VM was created with one. The
+    /// reservation is released when the VM is placed on a host.
     pub reservation: Option<ReservationId>,
     /// The running VM is being preempted by a higher-priority request. Once it stops, it waits for
     /// placement again.
     pub displaced: bool,
-    /// The epoch of the paused run. Meaningless after that run has ended.
+    /// The epoch of the run that was paused with `docker pause`. The value has no effect once that
+    /// run has ended.
     pub paused: Option<Epoch>,
     pub restarts: Restarts,
-    /// The VM never ran, but an offline inspection has created files on its datastore.
+    /// Whether the container has never run, but has files on its datastore because its VM was
+    /// booted only for file access (an offline inspection).
     pub visited: bool,
     /// Health of the latest run, if the container has a health check.
     pub health: Option<Health>,
-    /// The running VM is being stopped because a client is restarting it. Raft snapshots store this
-    /// field and `ended_before` in a separate section.
+    /// Whether the running VM is being stopped for a client's restart request, and so starts again
+    /// afterwards. Serde skips this field and `ended_before`, because Raft snapshots store them in
+    /// a separate section.
     #[serde(skip)]
     pub comes_back: bool,
-    /// End time of the run that preceded the currently placed run.
+    /// While the VM is starting or running on a host, the time at which its previous run ended.
     #[serde(skip)]
     pub ended_before: Option<Timestamp>,
-    /// The hosts on which the latest consecutive runs ended, each with its number of runs, oldest
-    /// first. Tracked only while the restart policy restarts the VM and the VM's HA labels limit
-    /// the attempts. Raft snapshots store this field in a separate section.
+    /// The hosts on which the VM's latest consecutive runs ended, oldest first, each with the
+    /// number of those runs. Tracked only while the restart policy restarts the VM and the VM's HA
+    /// labels limit the number of attempts. Serde skips this field, because Raft snapshots store it
+    /// in a separate section.
     #[serde(skip)]
     pub failed_on: Box<[(HostId, u32)]>,
     /// The cluster in which the VM was created, if it moved to another cluster before its first
@@ -166,7 +171,8 @@ pub enum VmState {
     /// Placed on a datastore, and either never started or stopped before its first run began.
     Created,
     /// Waiting for a host in order to start. `refused` explains why the last placement attempt
-    /// failed. `ended` is the previous run, if any, which a stop restores as the `Exited` state.
+    /// failed. `ended` is the previous run, if any: stopping the waiting VM returns it to `Exited`
+    /// with that run's result.
     Waiting {
         refused: Option<Explanation>,
         ended: Option<FinishedRun>,
@@ -189,9 +195,10 @@ pub enum VmState {
         started_at: Option<Timestamp>,
         finished_at: Timestamp,
     },
-    /// Being removed. The name is already free for reuse. `host`, once chosen, kills any running VM
-    /// and deletes its files. `charge` is the VM's remaining allocation on that host. `exit` is the
-    /// result of the last run, for waiting clients.
+    /// The container is being removed, and its name is already free for reuse. `host`, once chosen,
+    /// kills the VM if it is running and deletes its files. `charge` is the CPU and memory still
+    /// allocated to the VM on that host. `exit` is the result of the last run, for clients that
+    /// wait for the container.
     Removing {
         host: Option<HostId>,
         charge: Option<Resources>,
@@ -270,8 +277,8 @@ pub struct Exit {
     /// without reporting a status (power lost, hypervisor killed).
     pub code: i32,
     pub oom_killed: bool,
-    /// Why the process did not start, why the VM stopped without a status, or why writes may be lost.
-    /// Otherwise empty.
+    /// An error message that explains why the process did not start, why the VM stopped without an
+    /// exit status, or why recent writes may be lost. Otherwise empty.
     pub error: String,
 }
 
@@ -292,7 +299,8 @@ impl Exit {
         Exit { error: format!("{reason}; {WRITES_MAY_BE_LOST}"), ..self }
     }
 
-    /// Whether the flush failed, or the VM stopped without an exit status.
+    /// Whether the run may have lost writes, because flushing its cached writes to disk failed or
+    /// because the VM stopped without an exit status.
     pub fn may_have_lost_writes(&self) -> bool {
         self.error.contains(WRITES_MAY_BE_LOST) || self.code == 255 && !self.error.is_empty()
     }
@@ -307,8 +315,8 @@ impl Exit {
         self.error == LOST_DISK
     }
 
-    /// The exit of a VM that was missing, with no exit status, when its node started. Usually the
-    /// host has rebooted.
+    /// Returns the exit that a node reports if, at its own startup, it finds that a VM is gone and
+    /// left no exit status. Usually the host has rebooted.
     pub fn lost_with_host() -> Exit {
         Exit { code: 255, oom_killed: false, error: LOST_WITH_HOST.to_owned() }
     }
@@ -349,14 +357,16 @@ pub struct ContainerSpec {
     pub stdin_once: bool,
     /// Linux number of the signal that asks the process to stop.
     pub stop_signal: u8,
-    /// Grace period for a stop that specifies none. Docker's default is 10.
+    /// Seconds between the stop signal and SIGKILL, for a stop request that specifies no timeout.
+    /// Docker's default is 10.
     pub stop_timeout_seconds: Option<u32>,
     pub demand: Demand,
     pub network: NetworkMode,
     /// Whether the control plane removes the container after it exits.
     pub auto_remove: bool,
-    /// Encoded mounts from the image or the client: plain paths, which are stored on the delta
-    /// disk, volumes and devices. Read them with [`Self::mounts`].
+    /// The mounts that the image or the client requested, each encoded as a string. An entry is a
+    /// volume, a device, or a plain path whose files stay on the delta disk. Decode them with
+    /// [`Self::mounts`].
     pub volumes: Vec<String>,
     pub exposed_ports: Vec<String>,
     /// `NAME -> address` lines for /etc/hosts.
@@ -365,13 +375,14 @@ pub struct ContainerSpec {
     pub dns_search: Vec<String>,
     pub shm_size: Bytes,
     pub labels: BTreeMap<String, String>,
-    /// Use [`Self::confinement`] to read this field.
+    /// The container's capabilities, limits and other guest kernel settings. `None` means Docker's
+    /// defaults, so read this field through [`Self::confinement`].
     pub confinement: Option<Box<Confinement>>,
     pub restart: RestartPolicy,
     pub health: Option<Box<HealthCheck>>,
     pub log: LogDriver,
-    /// The verbatim body of the Docker create request, for inspect. An update rewrites it. Empty if
-    /// the container VM was created through `/v1`.
+    /// The verbatim body of the Docker create request, kept for `docker inspect`. `docker update`
+    /// rewrites it. Empty if the container VM was created through `/v1`.
     pub docker_request: String,
 }
 
@@ -398,8 +409,8 @@ impl ContainerSpec {
         mounted
     }
 
-    /// Whether the container can write to storage that outlives it: a volume of any kind, or a live
-    /// mount.
+    /// Whether the container can write to storage that outlives it: a volume of any kind, or a bind
+    /// mount that a file server serves (a live mount).
     pub fn writes_volume(&self) -> bool {
         self.mounts().any(|mount| matches!(mount, Mount::Volume(it) if !it.read_only))
     }
@@ -419,7 +430,8 @@ impl ContainerSpec {
         let confinement = self.confinement();
         Limits {
             memory: Some(self.demand.memory),
-            // A whole number of vCPUs needs no cgroup limit.
+            // A CPU limit that is a whole number of CPUs needs no cgroup limit, because the VM's
+            // vCPU count already enforces it.
             cpu: Some(self.demand.cpu).filter(|cpu| !cpu.0.is_multiple_of(1000) && cpu.0 > 0),
             pids: confinement.pids_limit,
             cpus: confinement.cpus.clone(),
@@ -470,7 +482,8 @@ pub enum NetworkMode {
 }
 
 impl NetworkMode {
-    /// Returns the mode with empty attachments, for callers that need only its kind.
+    /// Returns this network mode with its list of attached networks emptied, for callers that need
+    /// only the enum variant.
     pub fn kind(&self) -> NetworkMode {
         match self {
             NetworkMode::None => NetworkMode::None,

@@ -13,7 +13,8 @@ pub enum RestartPolicy {
         most: Option<u32>,
     },
     Always,
-    /// Equivalent to `Always` in berth: a stopped container stays stopped until a client starts it.
+    /// Docker's `unless-stopped`. In berth it is equivalent to `Always`: under both policies, a
+    /// container that a client stopped stays stopped until a client starts it.
     UnlessStopped,
 }
 
@@ -36,9 +37,10 @@ pub struct Restarts {
     pub count: u32,
     /// The backoff delay of the latest restart. The next delay is twice as long.
     pub pause_ms: u32,
-    /// The fleet time at which the exited container will be restarted.
+    /// The time at which the exited container will be restarted, measured by the leader's
+    /// timestamps in the replicated log.
     pub due: Option<Timestamp>,
-    /// A client has sent a signal that is meant to stop the container, which suppresses the
-    /// restart.
+    /// Whether automatic restarts are suppressed because a client has sent a signal that is meant
+    /// to stop the container.
     pub held: bool,
 }

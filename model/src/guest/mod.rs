@@ -19,9 +19,9 @@
 //! A VM that is booted in advance first gets a warm-up (`Rehearse`). It is idle again once it sends
 //! `Rehearsed`.
 //!
-//! A restarted node process sends a hello with a new endpoint. It receives the messages that its
-//! predecessor did not consume, then `Ready` with the current [`GuestStatus`]. It must ignore
-//! duplicates.
+//! A restarted node process starts with fresh channel state and sends a hello. It receives the
+//! messages that the previous node process did not consume, then `Ready` with the current
+//! [`GuestStatus`]. It must ignore duplicates.
 //!
 //! The node controls stopping: it sends the stop signal, sends SIGKILL after the grace period, and
 //! then powers the VM off. The agent has only one timer. It powers off [`LINGER_SECONDS`] after an
@@ -30,8 +30,9 @@
 //! Container output does not use this channel. It is written as records to the log port, see
 //! `berth_wire::record`. The payload of the exit record is an encoded [`ExitStatus`].
 //!
-//! An agent lives as long as its container, so it may be older or newer than its node. New variants
-//! go at the end and need a new protocol version. They are not sent to a peer with a lower version.
+//! An agent lives as long as its container, so it may be older or newer than its node. New message
+//! variants go at the end of their enum and need a new protocol version. They are not sent to a
+//! peer with a lower version.
 //!
 //! This file has the messages. The payloads of `Setup` and `SetNics` are in `spec` and
 //! `capabilities`.
@@ -58,25 +59,27 @@ pub use crate::compat::in_guest::*;
 /// The range of protocol versions that this build supports.
 pub const PROTOCOL_MIN: u16 = 3;
 pub const PROTOCOL_MAX: u16 = 9;
-/// The first version whose agents support `Halt`.
+/// The first guest protocol version whose agents support the `Halt` message.
 pub const HALTS_SINCE: u16 = 4;
-/// The first version whose agents slew the clock on `Clock` while their container runs. Earlier
-/// agents step the clock each time, even backwards.
+/// The first guest protocol version whose agents slew the clock on a `Clock` message while their
+/// container runs. Earlier agents step the clock each time, even backwards.
 pub const CLOCKS_SINCE: u16 = 4;
-/// The first version whose agents mount volumes.
+/// The first guest protocol version whose agents mount volumes.
 pub const VOLUMES_SINCE: u16 = 4;
 /// The first version whose agents support `SetNics`.
 pub const NICS_SINCE: u16 = 5;
-/// The first version with devices, volume subpaths and `ReadModule`.
+/// The first guest protocol version with devices, volume subpaths and the `ReadModule` message.
 pub const DEVICES_SINCE: u16 = 6;
 /// The first version whose agents serve and mount shared volumes.
 pub const SHARED_VOLUMES_SINCE: u16 = 7;
-/// The first version with pushed files and privileged containers.
+/// The first guest protocol version with bind mounts of uploaded (pushed) files, and with
+/// privileged containers.
 pub const FILES_SINCE: u16 = 8;
-/// The first version with `FlushFailed`, `HostShutdown` and copies into mounts of a stopped container.
+/// The first guest protocol version with the `FlushFailed` and `HostShutdown` messages, and with
+/// `docker cp` into the mounts of a stopped container.
 pub const FLUSH_SINCE: u16 = 9;
 
-/// Name of the virtio-serial port that carries the channel.
+/// Name of the virtio-serial port that carries the messages between the node and the guest agent.
 pub const AGENT_PORT: &str = "berth.agent";
 /// Name of the virtio-serial port whose host end is the log file.
 pub const LOG_PORT: &str = "berth.log";
@@ -102,8 +105,8 @@ pub const MODULE_CHUNK_MAX: usize = 128 << 10;
 pub const LOG_RESERVE: u64 = 256;
 /// How long a container VM waits for `PowerOff` after its process has exited.
 pub const LINGER_SECONDS: u64 = 60;
-/// How long a guest waits for NFS servers to accept its cached writes. This covers the failover of
-/// a file server.
+/// How long a guest waits for NFS servers to accept its cached writes. This is long enough for a
+/// file server to fail over to another host.
 pub const FLUSH_SECONDS: u64 = 120;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -149,9 +152,9 @@ pub enum HostToGuest {
     /// the real container starts with warm caches. Valid only before `Setup`. Answered with
     /// `Rehearsed`.
     Rehearse(Box<GuestSpec>),
-    /// Freezes the container's processes for at most `seconds`. A value of zero, or a `Signal`,
-    /// ends the halt early. Repeating the message restarts the timer. A container that `Freeze` has
-    /// paused stays frozen. Answered with `Frozen`.
+    /// Freezes the container's processes for at most `seconds`. A `Halt` with zero seconds, or a
+    /// `Signal`, thaws them early. Repeating the message restarts the timer. A container that
+    /// `Freeze` has paused stays frozen afterwards. Answered with `Frozen`.
     Halt { seconds: u16 },
     /// The volume's disk has grown to `size`. The agent grows the file system to fill it.
     GrowVolume { volume: VolumeId, size: Bytes },
@@ -163,7 +166,8 @@ pub enum HostToGuest {
     SetNics(Box<GuestNics>),
     /// The answer to `ReadModule`.
     Module(Box<ModuleChunk>),
-    /// Like `PowerOff`, but no exit is recorded, so the run counts as lost with its host.
+    /// Like `PowerOff`, but the agent records no exit status, so the run is treated as if its host
+    /// had failed.
     HostShutdown,
 }
 
@@ -191,7 +195,8 @@ pub enum GuestToHost {
     SetupFailed {
         text: String,
     },
-    /// Raises the stdin credit to `upto` bytes, counted from the container's start.
+    /// Lets the node send stdin until the total sent since the container's start reaches `upto`
+    /// bytes.
     StdinCredit {
         upto: u64,
     },
@@ -223,8 +228,8 @@ pub enum GuestToHost {
     /// Requests a chunk of a kernel module. Answered with `Module`. A busy node may drop the
     /// request, and the guest then retries.
     ReadModule(Box<ModuleRequest>),
-    /// Cached writes could not be stored. This message precedes `Exited`, and any `Ready` that
-    /// reports the exit.
+    /// The container's cached writes could not be flushed to storage when it exited. The agent
+    /// sends this message before `Exited`, and before any `Ready` message that reports the exit.
     FlushFailed {
         text: String,
     },
@@ -263,7 +268,8 @@ pub enum GuestStatus {
         pid: u32,
         /// Total bytes of stdin received so far.
         stdin_received: u64,
-        /// The current stdin credit, as a cumulative byte count.
+        /// The total number of stdin bytes that the node may send, counted from the container's
+        /// start.
         stdin_upto: u64,
     },
     /// The process has exited, and its remaining output is being written to the log.
@@ -278,7 +284,8 @@ pub enum GuestStatus {
 /// A failure to start a process, with Docker's exit code and error text.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StartFailure {
-    /// 127: not found; 126: found, but not executable; 128: anything else.
+    /// Docker's exit code for the failure: 127 if the program was not found, 126 if it is not
+    /// executable, and 128 otherwise.
     pub code: u8,
     /// The error text, such as `exec: "nope": executable file not found in $PATH`.
     pub text: String,
@@ -292,8 +299,8 @@ pub struct ExitStatus {
     pub oom_killed: bool,
     /// Wall clock, nanoseconds since 1970 UTC.
     pub time_ns: u64,
-    /// Bytes of output records that precede the exit record. The log is complete once the file
-    /// contains that many bytes.
+    /// Total size of the output records that precede the exit record in the container's log. The
+    /// log file holds all output once it has reached this size.
     pub log_bytes: u64,
 }
 

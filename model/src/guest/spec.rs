@@ -12,8 +12,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuestSpec {
     pub container: ContainerId,
-    /// Offline inspection: the files are available to guest operations, but the container's process
-    /// does not run.
+    /// Whether the VM is booted only to access a stopped container's files (an offline inspection).
+    /// Guest operations can use the files, but the container's process does not run.
     pub visit: bool,
     pub hostname: String,
     /// The container's DNS domain name. May be empty.
@@ -22,7 +22,8 @@ pub struct GuestSpec {
     pub base_serial: String,
     pub delta_serial: String,
     pub process: ProcessSpec,
-    /// `None` means only the loopback interface, plus any NICs from `SetNics`.
+    /// The configuration of the VM's network device. With `None`, the guest has only the loopback
+    /// interface, plus any NICs from a `SetNics` message.
     pub network: Option<GuestNetwork>,
     /// Extra `(name, address)` entries for /etc/hosts.
     pub extra_hosts: Vec<(String, String)>,
@@ -100,7 +101,7 @@ pub struct GuestNic {
     pub address: Ipv4Addr,
     pub prefix: u8,
     pub mtu: u16,
-    /// Set only on the NIC that has the default route.
+    /// The IPv4 gateway. Set only on the NIC that has the default route.
     pub gateway: Option<Ipv4Addr>,
     /// The IPv6 address and its prefix length.
     pub address6: Option<(Ipv6Addr, u8)>,
@@ -114,8 +115,8 @@ pub struct GuestNic {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuestLease {
     pub server: Ipv4Addr,
-    /// Lease duration, counted from when the lease was granted. 0 if the node does not know it,
-    /// because the guest agent already holds the lease.
+    /// Duration of the DHCP lease, counted from when it was granted. 0 if the node does not know
+    /// the duration, because the guest agent already holds and renews the lease.
     pub seconds: u32,
 }
 
@@ -131,8 +132,8 @@ pub struct TmpfsMount {
     /// Maximum number of inodes. `None` means that only the container's memory limit applies.
     pub inodes: Option<u64>,
     pub read_only: bool,
-    /// The mount options `exec`, `suid` and `dev`: allow executing programs, honour set-ID bits,
-    /// and allow device nodes.
+    /// The mount option `exec`, which allows executing programs. The next two fields are the
+    /// options `suid` and `dev`, which honour set-ID bits and allow device nodes.
     pub exec: bool,
     pub suid: bool,
     pub devices: bool,

@@ -42,8 +42,8 @@ pub fn parse(text: &str) -> Option<ImageName> {
     let name = if registry == HUB || registry == OLD_HUB {
         let short = path.strip_prefix("library/").filter(|rest| !rest.contains('/'));
         let short = short.unwrap_or(path);
-        // Reject a Docker Hub path whose first component looks like a registry host: without
-        // `docker.io/`, it would name an image in that registry.
+        // Reject a Docker Hub path whose first component looks like a registry host. The stored
+        // name omits `docker.io/`, so it would be read as an image in that other registry.
         if short.split_once('/').is_some_and(|(first, _)| is_registry(first)) {
             return None;
         }

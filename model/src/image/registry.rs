@@ -18,7 +18,7 @@ pub struct Repository {
     pub name: String,
 }
 
-/// Credentials for a registry. An empty field is absent.
+/// Credentials for a registry. An empty string means that the field was not provided.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Credentials {
     pub username: String,
@@ -61,7 +61,8 @@ pub struct PushOrder {
     pub image: ImageId,
     pub repository: Repository,
     pub tag: String,
-    /// Other repositories in the same registry that contain the image's layers.
+    /// Other repositories in the same registry that contain the image's layers. A push can ask the
+    /// registry to reuse a layer from them instead of uploading it.
     pub related: Vec<String>,
     pub credentials: Credentials,
 }
@@ -96,7 +97,8 @@ pub enum LayerStep {
         total: Bytes,
     },
     Pushed,
-    /// The registry mounted the layer from this other repository.
+    /// The registry reused the layer from the named repository (a cross-repository blob mount), so
+    /// it was not uploaded.
     Mounted(String),
 }
 

@@ -63,8 +63,8 @@ pub struct PortTarget {
     pub port: u16,
     pub mac: [u8; 6],
     pub at: SwitchAddress,
-    /// Whether only the container's own host serves the port. Other hosts still need the entry for
-    /// their guests' connections.
+    /// Whether only the container's own host accepts outside connections to the published port.
+    /// Other hosts still need this entry to forward their own guests' connections to the port.
     pub alone: bool,
 }
 

@@ -23,7 +23,7 @@ pub enum KeptAddresses {
 impl KeptAddresses {
     /// The network option that selects the policy. Its value is a [`Self::name`].
     pub const OPTION: &str = "berth.keep-addresses";
-    /// The accepted values, for error messages.
+    /// The accepted values of the `berth.keep-addresses` option, as listed in error messages.
     pub const ACCEPTED: &str = "drawn or all";
 
     pub const fn name(self) -> &'static str {

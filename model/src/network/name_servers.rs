@@ -1,11 +1,13 @@
-//! Splits a container's configured DNS servers between berth's gateway and the guest. Pure.
+//! Decides which of a container's configured DNS servers berth's gateway queries, and which the
+//! guest queries itself. Performs no I/O.
 //!
-//! A gateway sends queries from its host. There, an address on the container's networks belongs to
-//! a different machine, and loopback is the host itself. So the guest queries those servers itself,
-//! after the gateway has failed to answer.
+//! The gateway sends queries from the host's network stack. On the host, an address from the
+//! container's networks would reach a different machine, and a loopback address would reach the
+//! host itself. So the guest queries servers with such addresses itself, after the gateway has
+//! failed to answer.
 //!
-//! Servers are queried in the client's order. This module does not decide whether a server may be
-//! reached.
+//! Servers are queried in the order in which the client listed them. This module does not decide
+//! whether a container is allowed to reach a server.
 
 use super::Network;
 use std::net::{IpAddr, Ipv4Addr};

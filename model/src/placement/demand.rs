@@ -5,7 +5,8 @@ use crate::units::{Bytes, MilliCpus, Resources};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The memory classes in MiB, in ascending order. Larger VMs use whole multiples of 1 GiB.
+/// The standard VM memory sizes (memory classes) in MiB, in ascending order. Larger VMs use whole
+/// multiples of 1 GiB.
 const CLASSES_MIB: [u64; 5] = [128, 256, 512, 1024, 2048];
 
 /// Returns the part of a container VM's memory that the guest's kernel, agent and page tables use.
@@ -16,7 +17,8 @@ pub fn guest_overhead(limit: Bytes) -> Bytes {
     Bytes::mib(40) + Bytes(limit.0 / 64)
 }
 
-/// Returns the smallest memory class that holds the container's `limit` plus the guest's overhead.
+/// Returns the smallest standard VM memory size that holds the container's memory `limit` plus the
+/// guest's overhead.
 pub fn memory_class(limit: Bytes) -> Bytes {
     let need = limit + guest_overhead(limit);
     for class in CLASSES_MIB {
@@ -30,14 +32,17 @@ pub fn memory_class(limit: Bytes) -> Bytes {
 /// The resources and constraints of one container VM. The default requests nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Demand {
-    /// CPU time. The VM's vCPU count is this value, rounded up.
+    /// The requested CPU, in thousandths of a CPU. The VM's vCPU count is this value rounded up to
+    /// whole CPUs.
     pub cpu: MilliCpus,
-    /// The container's memory limit. The VM's memory size is the memory class of this limit.
+    /// The container's memory limit. The VM gets the smallest standard memory size that holds this
+    /// limit plus the guest's overhead.
     pub memory: Bytes,
-    /// An explicit total memory size for the VM, which overrides the memory class.
+    /// An explicit total memory size for the VM. If set, it replaces the standard size that is
+    /// derived from the container's memory limit.
     pub machine_memory: Option<Bytes>,
-    /// Guaranteed memory, which is never overcommitted on a host. At most the VM's allocated
-    /// memory.
+    /// The part of the VM's memory that is guaranteed, and so never overcommitted on its host. It
+    /// cannot exceed the memory allocated to the VM.
     pub memory_reservation: Bytes,
     pub shares: Shares,
     /// Size of the delta disk. Zero for a placement that needs none.

@@ -17,9 +17,10 @@ pub enum Filter {
     Capacity,
     Datastores,
     Networks,
-    /// The endpoint's quota.
+    /// The filter that refuses a placement that would exceed the endpoint's quota.
     Quota,
-    /// The cluster's failover capacity.
+    /// The filter that refuses a placement that would use capacity that the cluster reserves for
+    /// failover.
     Admission,
 }
 
@@ -86,7 +87,8 @@ pub enum PlacementRefusal {
         name: String,
         kind: String,
     },
-    /// The host has too little unreserved memory. Memory reservations are never overcommitted.
+    /// The host has too little memory left to guarantee the VM's memory reservation. Memory
+    /// reservations are never overcommitted.
     ReservationShort {
         needed: Bytes,
         free: Bytes,
@@ -101,12 +103,14 @@ pub enum PlacementRefusal {
         needed: u8,
         fitting: u8,
     },
-    /// The host's node cannot apply CPU or memory shares.
+    /// The request sets CPU or memory shares (relative weights between VMs), which the host's node
+    /// cannot apply.
     NoShares,
     NetworkUnreachable {
         network: String,
     },
-    /// No reachable datastore has the required labels or class and satisfies the rules.
+    /// The host reaches no datastore that has the labels or storage class required for `disk` and
+    /// also satisfies the placement rules.
     NoSuchDatastore {
         disk: String,
     },
@@ -118,8 +122,8 @@ pub enum PlacementRefusal {
     },
     /// The host is reserved for failover.
     FailoverHost,
-    /// The remaining capacity would be too small to fail over the VMs of the `lost` hosts. `kept`
-    /// describes the shortfall.
+    /// After this placement, the cluster's remaining capacity would be too small to restart the VMs
+    /// of the hosts in `lost` if those hosts failed. `kept` is a text that describes the shortfall.
     FailoverShort {
         lost: Vec<HostId>,
         kept: String,
@@ -242,16 +246,19 @@ impl fmt::Display for PlacementRefusal {
 pub struct Explanation {
     /// Number of hosts that were evaluated.
     pub considered: u32,
-    /// Number of hosts that each filter refused. The counts sum to `considered`.
+    /// Number of hosts that each placement filter refused. The counts sum to `considered`, the
+    /// number of hosts that were evaluated.
     pub refused: BTreeMap<Filter, u32>,
     /// The individual refusals of up to `HOSTS_MAX` hosts.
     pub hosts: Vec<(HostId, PlacementRefusal)>,
-    /// The smallest change that would let the request fit, if any was found.
+    /// The smallest change to the request or the cluster that would let the request be placed, if
+    /// such a change was found.
     pub relaxation: Option<Relaxation>,
 }
 
 impl Explanation {
-    /// Maximum number of individual refusals that are stored. The counts still cover all hosts.
+    /// Maximum number of hosts for which an explanation stores the individual reason for refusal.
+    /// The counts per filter still cover all hosts.
     pub const HOSTS_MAX: usize = 32;
 
     pub fn refuse(&mut self, host: HostId, refusal: PlacementRefusal) {

@@ -23,7 +23,7 @@ pub struct Reservation {
     pub place: Placement,
     /// The CPU and memory allocated on the host.
     pub charge: Resources,
-    /// `None` holds the reservation until it is released.
+    /// The time at which the reservation expires. With `None`, it lasts until it is released.
     pub expires_at: Option<Timestamp>,
     /// Object metadata, without the request's labels, which are stored in the placement spec.
     pub meta: Meta,
@@ -45,14 +45,14 @@ impl Reservation {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlacementSpec {
     pub demand: Demand,
-    /// The labels that rules match.
+    /// The labels of the future container VM, which the selectors of placement rules match against.
     pub labels: BTreeMap<String, String>,
 }
 
 impl PlacementSpec {
-    /// Fills in defaults from this spec for the demand and labels of a container VM that uses a
-    /// reservation. The VM's own values take precedence. The caller fills in CPU, memory, disk and
-    /// priority, because a `Demand` cannot leave them unset.
+    /// Copies settings from this reservation's spec into the `demand` and `labels` of a container
+    /// VM that uses the reservation, wherever the VM sets none itself. CPU, memory, disk and
+    /// priority are left to the caller, because a `Demand` cannot show that they are unset.
     pub fn apply_defaults_to(&self, demand: &mut Demand, labels: &mut BTreeMap<String, String>) {
         fn fill<T: Clone>(own: &mut BTreeMap<String, T>, reserved: &BTreeMap<String, T>) {
             for (name, value) in reserved {

@@ -43,21 +43,25 @@ pub enum Strength {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RuleKind {
-    /// Affinity: all selected VMs are in the same unit of `scope`, such as one host. The first VM
-    /// may be placed anywhere.
+    /// Affinity: all VMs that the rule selects are in the same host, fault domain, cluster or
+    /// datastore, as `scope` specifies. The first VM may be placed anywhere.
     Together { scope: Scope },
-    /// Anti-affinity: no two selected VMs share a unit of `scope`, unless they have the same value
-    /// for the label `unless_same`.
+    /// Anti-affinity: no two VMs that the rule selects share a location (the host, fault domain,
+    /// cluster or datastore, as `scope` specifies), unless they have the same value for the label
+    /// `unless_same`.
     Apart { scope: Scope, unless_same: Option<String> },
-    /// At most `count` selected VMs are in each unit of `scope`. `count` is at least 1.
+    /// At most `count` of the VMs that the rule selects are in any one host, fault domain, cluster
+    /// or datastore, as `scope` specifies. `count` is at least 1.
     AtMost { scope: Scope, count: u32 },
-    /// Among the eligible units of `scope`, the fullest has at most `max_skew` more selected VMs
-    /// than the emptiest. `max_skew` is at least 1.
+    /// Spreads the VMs that the rule selects over the eligible hosts, fault domains, clusters or
+    /// datastores, as `scope` specifies. The fullest location has at most `max_skew` more of those
+    /// VMs than the emptiest. `max_skew` is at least 1.
     Spread { scope: Scope, max_skew: u32 },
-    /// Selected VMs are placed in a unit of `scope` that already has a VM matching `with`.
+    /// VMs that the rule selects are placed in a host, fault domain, cluster or datastore (as
+    /// `scope` specifies) that already has a VM matching `with`.
     Near { scope: Scope, with: Selector },
-    /// Selected VMs never share a unit of `scope` with a VM matching `from`. The constraint applies
-    /// in both directions.
+    /// VMs that the rule selects never share a host, fault domain, cluster or datastore (as `scope`
+    /// specifies) with a VM matching `from`. This restricts the placement of both groups of VMs.
     Away { scope: Scope, from: Selector },
     /// Selected VMs run only on hosts that match `within` or, with `not`, only on other hosts.
     Hosts { within: HostSelector, not: bool },
@@ -99,10 +103,12 @@ impl RuleKind {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Scope {
     Host,
-    /// The fault domains of the `Supply::domain` level with this name.
+    /// The rule counts VMs per fault domain at the level with this name, such as `rack`. See
+    /// `Supply::domain`.
     Domain(String),
     Cluster,
-    /// The datastores of the delta disk and of any additional disks.
+    /// The rule counts VMs per datastore, considering each VM's delta disk and any additional
+    /// disks.
     Datastore,
 }
 

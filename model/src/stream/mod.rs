@@ -1,14 +1,15 @@
-//! Streams, for data that bypasses the log: attach, logs, image loads and signals. The replica that
-//! serves a client connects to the node's stream listener and sends a request. The node accepts or
-//! refuses it. Frames then flow in both directions until one side ends the stream.
+//! Streams, for data that bypasses the replicated log: attach, container logs, image loads and
+//! signals. The replica that serves a client connects to the node's stream listener and sends a
+//! request. The node accepts or refuses it. Frames then flow in both directions until one side ends
+//! the stream.
 //!
 //! A stream that ends without `FromNode::End` was interrupted. The client must then get an error,
 //! never a false success.
 //!
-//! New requests go at the end and need a new protocol version. They are not sent to a node with a
-//! lower version.
+//! A new request variant goes at the end of its enum and needs a new protocol version. It is not
+//! sent to a node with a lower version.
 //!
-//! The requests are in `request`. This file has the frames that follow.
+//! The requests are in `request`. This file has the frames that follow a request.
 
 mod request;
 
@@ -67,7 +68,7 @@ pub enum FromNode {
     Stats(Box<Sample>),
     Exec(Box<ExecState>),
     Health(Box<HealthReport>),
-    /// Disk usage values, in the order of the request.
+    /// The disk space used by each container or volume that the request listed, in the same order.
     DiskUse(Vec<Bytes>),
     /// An exec process failed to start, with Docker's error text. This frame ends the stream.
     NotStarted(StartFailure),
@@ -102,11 +103,12 @@ pub enum FromNode {
     Failed(String),
     /// Registry search results, in the registry's order.
     Found(Vec<FoundRepository>),
-    /// The run has migrated to the host `to`, and its output continues at `offset` in its log.
+    /// The container's run has migrated to the host `to`, where its output continues at `offset` in
+    /// its log.
     ///
-    /// This frame ends the stream, except for an attach or an attached exec. There, the client
-    /// closes its direction, and `Untaken` and `End` follow. For an exec, `offset` is the `leg` of
-    /// [`ExecRequest::Follow`].
+    /// This frame ends the stream, except for an attach or an attached exec. On those streams, the
+    /// requesting replica then stops sending, and the node replies with `Untaken` and `End`. For an
+    /// exec, `offset` is instead the migration count to pass as `leg` in [`ExecRequest::Follow`].
     ///
     /// An exec request may get this frame instead of `Accepted`. An offset of 0 then means that the
     /// same request must be sent to the new host.
@@ -114,7 +116,8 @@ pub enum FromNode {
         to: HostId,
         offset: u64,
     },
-    /// Returns input that the client sent but the run did not receive, in the original order.
+    /// Hands back a frame of client input that did not reach the container before it migrated to
+    /// another host. Such frames are returned in their original order.
     Untaken(Box<ToNode>),
 }
 

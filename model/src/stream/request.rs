@@ -19,8 +19,8 @@ use std::net::Ipv4Addr;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StreamRequest {
-    /// Streams the output of one run from `from` until the run ends. Also accepts input if `stdin`
-    /// is set.
+    /// Streams the output of one run of a container, starting at the position `from`, until the run
+    /// ends. Also accepts input if `stdin` is set.
     Attach {
         container: ContainerId,
         epoch: Epoch,
@@ -31,9 +31,10 @@ pub enum StreamRequest {
     Logs {
         container: ContainerId,
         datastore: DatastoreId,
-        /// The latest run to include.
+        /// The epoch of the container's latest run whose output is included.
         epoch: Epoch,
-        /// Keep streaming new output until the run `epoch` ends.
+        /// Whether to keep streaming new output until the container's run with the requested epoch
+        /// ends.
         follow: bool,
         since: Option<Timestamp>,
         until: Option<Timestamp>,
@@ -73,15 +74,17 @@ pub enum StreamRequest {
         epoch: Epoch,
         errand: GuestOperation,
     },
-    /// Offline inspection: like `Errand`, for a container VM that is not running. A temporary VM is
-    /// booted with its disks.
+    /// Runs a guest operation on the files of a container VM that is not running (an offline
+    /// inspection). The node boots a temporary VM with the container's disks. Data flows as for
+    /// `Errand`.
     Visit {
         container: ContainerId,
         datastore: DatastoreId,
         order: Box<RunOrder>,
         errand: GuestOperation,
     },
-    /// Answered with `End` once the container's freezer state equals `frozen`.
+    /// Waits until the container's processes are paused, or until they are resumed if `frozen` is
+    /// false. Answered with `End`.
     AwaitFrozen {
         container: ContainerId,
         epoch: Epoch,
@@ -112,8 +115,9 @@ pub enum StreamRequest {
     PushImage(Box<PushOrder>),
     /// Creates an image from a recipe. The tar archive of the new layer follows as `Data`.
     MakeImage(Box<ImageRecipe>),
-    /// Looks up `wanted` in a registry. Answered with [`super::FromNode::Distribution`]. Without
-    /// `wanted`, only checks the credentials.
+    /// Looks up the tag or digest `wanted` in a registry. Answered with
+    /// [`super::FromNode::Distribution`]. If `wanted` is `None`, only checks that the registry
+    /// accepts the credentials.
     AskRegistry {
         repository: Repository,
         wanted: Option<PullSelector>,
@@ -128,14 +132,15 @@ pub enum StreamRequest {
     },
     /// Copies an image from another datastore. Concurrent requests share one transfer.
     BringImage(Box<ImageTransferOrder>),
-    /// Like `Errand`, but the container's processes are paused until the operation finishes. They
-    /// resume within seconds if any participant dies.
+    /// Runs a guest operation as `Errand` does, but with the container's processes paused until the
+    /// operation finishes. They resume within seconds if any process that takes part in the request
+    /// dies.
     HaltedErrand {
         container: ContainerId,
         epoch: Epoch,
         errand: GuestOperation,
     },
-    /// Answered with [`super::FromNode::Found`].
+    /// Searches a registry for repositories. Answered with [`super::FromNode::Found`].
     SearchRegistry(SearchOrder),
     /// A request (`ask`) about the volumes in a folder of a datastore.
     Volumes {
@@ -164,8 +169,9 @@ pub enum StreamRequest {
         container: ContainerId,
         number: MigrationNumber,
     },
-    /// Like `Logs` with `follow`, but resumes one run at the offset from
-    /// [`super::FromNode::Moved`].
+    /// Follows a container's log after its run has migrated to this host, starting at the offset
+    /// that the previous host reported in [`super::FromNode::Moved`]. Otherwise like `Logs` with
+    /// `follow`.
     LogsFrom {
         container: ContainerId,
         datastore: DatastoreId,
@@ -259,14 +265,14 @@ impl StreamRequest {
 pub enum VolumeStreamRequest {
     /// Measures the disk usage of these volumes. Answered with [`super::FromNode::DiskUse`].
     Sizes(Vec<VolumeId>),
-    /// Deletes a volume's disk, and is answered with `End` once the deletion is complete. Refused
-    /// if the disk was written under a higher epoch.
+    /// Deletes a volume's disk. Answered with `End` once the deletion is complete. Refused if the
+    /// disk was written under an epoch higher than the request's `epoch`.
     Remove { volume: VolumeId, epoch: Epoch },
     /// Lists all volumes in the folder. Answered with an encoded `Vec<Volume>`, in `Output` chunks.
     Find,
-    /// Runs the volume's job, or resumes it on a repeated request. Answered with
-    /// [`super::FromNode::Progress`] frames, the encoded [`crate::JobReport`] as `Output`, and
-    /// `End`. Closing the stream stops the job.
+    /// Runs the job in the volume's record, such as a snapshot or backup, or resumes that job if
+    /// the request is repeated. Answered with [`super::FromNode::Progress`] frames, the encoded
+    /// [`crate::JobReport`] as `Output`, and `End`. Closing the stream stops the job.
     Work { volume: Box<Volume>, holder: Option<(ContainerId, Epoch)> },
 }
 
@@ -320,14 +326,15 @@ pub enum ExecRequest {
         /// Rows and columns of the exec's terminal, if the client already knows them.
         size: Option<(u16, u16)>,
     },
-    /// Answered with [`super::FromNode::Exec`].
+    /// Requests the exec's current state. Answered with [`super::FromNode::Exec`].
     Inspect,
     Resize {
         rows: u16,
         columns: u16,
     },
-    /// Like `Start`, but reattaches to an exec that migrated from another host, as reported by
-    /// [`super::FromNode::Moved`]. Allowed once per `leg`, which counts the exec's migrations.
+    /// Reattaches to an exec whose VM has migrated here from another host, as reported by
+    /// [`super::FromNode::Moved`]. Data then flows as for `Start`. Allowed once per migration:
+    /// `leg` is the number of times that the exec has migrated.
     Follow {
         attach: bool,
         leg: u64,

@@ -1,5 +1,5 @@
-//! Limits on request values. The attributes of the views refer to them, the OpenAPI document shows
-//! them, and the API enforces them.
+//! Limits on the values in `/v1` requests. The schema attributes of the JSON types refer to these
+//! limits, the OpenAPI document shows them, and the API enforces them.
 
 use schemars::{Schema, SchemaGenerator, json_schema};
 
@@ -16,11 +16,12 @@ pub const LABEL: &str = "^[A-Za-z0-9_][A-Za-z0-9_./:-]*$";
 pub const LABEL_MAX: u32 = 255;
 pub const LABEL_VALUE_MAX: u32 = 2048;
 pub const LABELS_MAX: u32 = 128;
-/// Maximum number of label terms in one demand or selector. `VALUES_MAX` limits the values of one
-/// term.
+/// Maximum number of label conditions (terms) in one placement demand or rule selector.
+/// `VALUES_MAX` limits the number of values in one condition.
 pub const TERMS_MAX: u32 = 16;
 pub const VALUES_MAX: u32 = 64;
-/// Maximum characters of a value in a term, so that the value fits in 255 bytes of UTF-8.
+/// Maximum length in characters of a label value in a selector or placement constraint, chosen so
+/// that the value fits in 255 bytes of UTF-8.
 pub const TERM_VALUE_MAX: u32 = 63;
 /// Pattern for an image reference or ID.
 pub const IMAGE: &str = "^(sha256:[0-9a-f]{1,64}|[a-z0-9]+([._-][a-z0-9]+)*(:[0-9]{1,5})?\
@@ -50,7 +51,7 @@ pub const SIGNAL: &str = "^((SIG)?(HUP|INT|QUIT|ILL|TRAP|ABRT|IOT|BUS|FPE|KILL|U
 pub const SCOPE: &str = "^(host|cluster|datastore|domain:[A-Za-z0-9][A-Za-z0-9_.-]*)$";
 
 /// Pattern for an IPv4 or IPv6 address with a port, such as `192.0.2.4:7121` or
-/// `[2001:db8::4]:7121`. Every match can be parsed.
+/// `[2001:db8::4]:7121`. Every string that matches is a valid socket address.
 pub const ADDRESS: &str = concat!(
     "^((25[0-5]|2[0-4][0-9]|1[0-9]{2}|[1-9][0-9]?)",
     "(\\.(25[0-5]|2[0-4][0-9]|1[0-9]{2}|[1-9]?[0-9])){3}|\\[(",
@@ -67,7 +68,7 @@ pub const ADDRESS: &str = concat!(
 );
 /// Length of the longest string that matches `ADDRESS`.
 pub const ADDRESS_MAX: u32 = 47;
-/// Pattern for an IPv4 address. Every match can be parsed.
+/// Pattern for an IPv4 address. Every string that matches is a valid address.
 pub const IPV4: &str = concat!(
     "^(25[0-5]|2[0-4][0-9]|1[0-9]{2}|[1-9][0-9]?)",
     "(\\.(25[0-5]|2[0-4][0-9]|1[0-9]{2}|[1-9]?[0-9])){3}$",
@@ -89,7 +90,8 @@ pub const EXPORT: &str = concat!(
     "/[^\\u0000?#]*(\\?[a-z0-9.=&]*)?$",
 );
 pub const EXPORT_MAX: u32 = 1024;
-/// Maximum length of a volume folder's name, which otherwise follows the rules for object names.
+/// Maximum length of the name of the datastore folder in which a volume store keeps its volumes.
+/// The name otherwise follows the rules for object names.
 pub const FOLDER_MAX: u32 = 64;
 /// Pattern for a backup: `<volume name>/<backup name>`.
 pub const BACKUP: &str = "^[A-Za-z0-9][A-Za-z0-9_.-]*/[A-Za-z0-9][A-Za-z0-9_.-]*$";
@@ -141,7 +143,7 @@ pub const HOLD_MAX: u64 = 10 * 366 * 86_400;
 pub const HOSTS_MAX: u32 = 64;
 /// Maximum number of per-host reasons in the explanation of a refused placement.
 pub const EXPLAIN_MAX: u32 = 1000;
-/// Maximum count that a capacity query reports.
+/// Maximum number of additional identical VMs up to which a capacity query may count.
 pub const CAPACITY_MAX: u64 = 1_000_000;
 
 /// Schema of an object's labels.
@@ -241,7 +243,7 @@ pub fn variables(_: &mut SchemaGenerator) -> Schema {
     words_of(VARIABLE)
 }
 
-/// Schema of the values of one label term.
+/// Schema of the list of label values in one condition of a rule's selector.
 pub fn values(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "array",

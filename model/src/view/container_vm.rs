@@ -101,7 +101,7 @@ pub enum StateView {
 }
 
 impl StateView {
-    /// Returns the phase's name, for tables.
+    /// Returns the name of the container VM's lifecycle phase, as shown in tables.
     pub const fn phase(&self) -> &'static str {
         match self {
             StateView::Pending { .. } => "pending",

@@ -1,4 +1,5 @@
-//! The output and resource usage of a container VM, and the reasons for its placement.
+//! API views of a container VM's output, its resource usage, and the reasons for its placement on
+//! its host.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -145,7 +145,7 @@ pub enum AdmissionView {
 }
 
 impl AdmissionView {
-    /// Returns the mode's name, for tables.
+    /// Returns the name of the admission control mode, as shown in tables.
     pub const fn mode(&self) -> &'static str {
         match self {
             AdmissionView::Off => "off",

@@ -202,7 +202,7 @@ pub enum RuleKindView {
 }
 
 impl RuleKindView {
-    /// Returns the kind's name, for tables.
+    /// Returns the name of the placement rule's type, as shown in tables.
     pub const fn kind(&self) -> &'static str {
         match self {
             RuleKindView::Together { .. } => "together",

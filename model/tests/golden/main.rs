@@ -45,8 +45,9 @@ where
         writeln!(lines, "{name} {}", hex::encode(bytes)).expect("writing to a String succeeds");
     }
     expected.assert_eq(&lines);
-    // The decode error for an out-of-range variant index contains the enum's variant count, which
-    // exposes variants missing from the list.
+    // Check that `variants` lists every variant of the enum. The error from decoding an
+    // out-of-range variant index states the enum's variant count, which must equal the list's
+    // length.
     let error = codec::decode::<T>(&[250], 1).expect_err("no enum has a variant 250");
     let message = error.source().expect("a cause").to_string();
     let count = format!("0 <= i < {}", variants.len());
@@ -68,8 +69,8 @@ fn process() -> ProcessSpec {
     }
 }
 
-/// Returns a sample `RunOrder`. The fields match command version 4, which the scheduler's golden
-/// tests pin.
+/// Returns a sample `RunOrder`. Its fields are those of version 4 of the command encoding, which
+/// the scheduler's golden tests check.
 fn order() -> RunOrder {
     let spec = ContainerSpec {
         image: IMAGE,
