@@ -35,7 +35,8 @@ pub enum Line {
 #[derive(Clone, Debug, PartialEq)]
 pub struct BenchReport {
     bench: &'static str,
-    /// Description of the benchmark and of its simulated parts. Not part of the JSON.
+    /// Description of the benchmark and of its simulated parts. Shown in the text output, but not
+    /// in the JSON output.
     about: String,
     lines: Vec<Line>,
     /// Tables for the text output. Not part of the JSON.
@@ -73,8 +74,8 @@ impl BenchReport {
         &self.lines
     }
 
-    /// Appends the lines that another process wrote with [`BenchReport::json`], replacing their
-    /// case with `case`.
+    /// Appends the report lines that another process wrote with [`BenchReport::json`], and sets the
+    /// benchmark case name of each line to `case`.
     pub fn append(&mut self, json: &str, case: &str) -> Result<(), serde_json::Error> {
         for line in json.lines() {
             let mut line: Line = serde_json::from_str(line)?;
@@ -113,7 +114,7 @@ impl BenchReport {
         text
     }
 
-    /// Adds text that is shown after the lines in the text output.
+    /// Adds a note that the text output shows after the figures and checks.
     pub fn note(&mut self, text: &str) {
         self.notes.push_str(text);
     }

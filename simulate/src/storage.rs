@@ -31,7 +31,8 @@ const JOBS: [(&str, &[&str], &str); 5] = [
 const HOST: &str = "host";
 /// Mount point of the volume in a container.
 const MOUNT_POINT: &str = "/volume";
-/// Number of `docker run` samples with a volume, and also without a volume.
+/// Number of timed `docker run` invocations with a volume. The same number is timed without a
+/// volume.
 const STARTS: usize = 10;
 /// Number of snapshots taken of a volume while it is mounted, and again while it is idle.
 const SNAPSHOTS: usize = 20;
@@ -134,8 +135,8 @@ async fn volumes(report: &mut BenchReport, cell: &Docker, count: u32) -> Result<
     first_starts(report, cell, &names).await
 }
 
-/// Measures the extra start time of the first container that mounts a volume, when the host creates
-/// the disk. Starts with and without volumes alternate.
+/// Measures how much longer a container takes to start when it is the first to mount a volume, so
+/// that the host has to create the volume's disk. Starts with and without a volume alternate.
 async fn first_starts(
     report: &mut BenchReport,
     cell: &Docker,
@@ -152,8 +153,8 @@ async fn first_starts(
     Ok(())
 }
 
-/// Measures `docker run` with and without a volume. The two alternate, so that other load on the
-/// machine affects both alike.
+/// Measures the duration of `docker run` with and without a volume. The two variants alternate, so
+/// that other load on the machine affects both alike.
 async fn starts(report: &mut BenchReport, cell: &Docker) -> Result<(), StorageError> {
     let volume = cell.mount();
     let with: [&str; 2] = ["-v", &volume];
@@ -280,7 +281,7 @@ fn speeds(output: &str) -> Result<Speeds, StorageError> {
     struct Transfers {
         iops: f64,
     }
-    // Skip any warnings that precede the JSON.
+    // Skip any warnings that fio printed before its JSON output.
     let json = output.find('{').map_or(output, |at| &output[at..]);
     let answer: FioOutput = serde_json::from_str(json).map_err(StorageError::Fio)?;
     Ok(answer.jobs.map(|job| job.read.iops + job.write.iops))

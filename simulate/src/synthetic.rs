@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 /// The levels of fault domains, outermost first.
 pub const ZONE: &str = "zone";
 pub const RACK: &str = "rack";
-/// The class of each cluster's first datastore.
+/// The storage class of each cluster's first datastore.
 pub const FAST: &str = "fast";
 /// The label that even-numbered hosts have, with the value `yes`.
 pub const FLASH: &str = "flash";
@@ -34,10 +34,11 @@ const CLUSTER_DATASTORES: u32 = 2;
 pub const VM_OVERHEAD: Bytes = Bytes::mib(96);
 pub const IMAGE: ImageId = ImageId::from_bytes([1; 32]);
 
-/// Number of VM shapes in the mix.
+/// Number of distinct VM sizes in the synthetic workload.
 pub const SHAPES: u32 = 6;
 
-/// The VM shapes, used cyclically: thousandths of a CPU, MiB of memory, GiB of disk.
+/// The VM sizes of the synthetic workload, assigned to VMs in rotation. Each is thousandths of a
+/// CPU, MiB of memory and GiB of disk.
 const DEMANDS: [(u64, u64, u64); SHAPES as usize] = [
     (250, 128, 8),
     (500, 256, 8),
@@ -59,8 +60,9 @@ pub struct SyntheticCell {
 }
 
 impl SyntheticCell {
-    /// Sizes the hosts so that `vms` container VMs take the fraction `fill` of their total memory.
-    /// A host always fits the largest VM, so the fraction is lower if there are few VMs.
+    /// Sizes the hosts so that `vms` container VMs take the fraction `fill` of the hosts' total
+    /// memory. A host is never smaller than the largest VM, so with few VMs the actual fraction is
+    /// lower.
     pub fn new(hosts: u32, vms: u32, fill: Permille, seed: u64) -> Self {
         let charges: Vec<Resources> =
             (0..vms.max(1)).map(|number| demand(number).charge(VM_OVERHEAD)).collect();

@@ -82,13 +82,13 @@ impl Cache {
 
 const PARTIAL: &str = ".partial-";
 
-/// Returns a temporary name that contains this process's ID, so that it can be cleaned up after the
-/// process exits.
+/// Returns a temporary name for a cache entry under construction. The name contains this process's
+/// ID, so that `sweep` can remove the entry if the process exits without finishing it.
 pub fn partial(name: &str) -> String {
     format!("{PARTIAL}{}-{name}", process::id())
 }
 
-/// Removes the partial entries of processes that no longer exist.
+/// Removes the unfinished cache entries left by processes that have exited.
 fn sweep(folder: &Path) -> Result<()> {
     for entry in fs::read_dir(folder)? {
         let entry = entry?;

@@ -15,7 +15,8 @@ use cpio::newc::{Builder, ModeFileType, trailer};
 
 use crate::kernel_modules::Module;
 
-/// Mount points that exist before the agent runs.
+/// Mount point directories that the initramfs contains, so that they exist before the guest agent
+/// runs.
 const DIRECTORIES: [&str; 6] = ["dev", "proc", "sys", "run", "tmp", "modules"];
 
 pub fn build(agent: &[u8], boot: &[Module], nfs: &[Module], index: &str) -> Result<Vec<u8>> {

@@ -23,10 +23,11 @@ use crate::process::{command, succeed};
 
 pub const CURRENT: &str = "current";
 const PINNED: &str = "pinned";
-/// Number of asset directories to keep. A node that has not restarted still uses an older
-/// directory.
+/// Number of guest asset directories to keep. Older directories are needed because a node uses the
+/// directory that was current when it started.
 const ASSETS_KEPT: usize = 3;
-/// Number of earlier kernels whose modules are kept.
+/// Number of earlier guest kernels whose modules are kept for running guests that booted those
+/// kernels.
 const KERNELS_KEPT: usize = 3;
 
 /// The source of the guest kernel.
@@ -36,7 +37,8 @@ pub enum Source<'a> {
     Present,
     /// The distribution's newest kernel, if it is newer than the kernels already present.
     Newest,
-    /// The kernel in these Debian packages. It stays pinned until `Newest` is requested.
+    /// The kernel in these Debian package files. Later installations keep using this kernel until
+    /// `Newest` is requested.
     Packages(&'a [PathBuf]),
 }
 
@@ -90,8 +92,8 @@ pub fn install(
             before.as_deref().map_or(Ok(()), |before| keep_modules(before, &directory))?;
             let next = cache.path("next");
             let _may_be_absent = fs::remove_file(&next);
-            // Update the modification time, which `prune` sorts by, because this may be an old
-            // directory that is reused.
+            // Mark the asset directory as the newest. It may be an old directory that is being
+            // reused, and `prune` deletes directories by modification time.
             File::open(&directory)?.set_modified(fs::metadata(cache.path("lock"))?.modified()?)?;
             succeed(command("sync").arg("-f").arg(&directory)).map_err(std::io::Error::other)?;
             std::os::unix::fs::symlink(&directory, &next)?;

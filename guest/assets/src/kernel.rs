@@ -16,8 +16,8 @@ use crate::packages::{Apt, dependency_of};
 /// The metapackage that depends on the newest cloud kernel.
 const META_PACKAGE: &str = "linux-image-cloud-amd64";
 
-/// The default directory of nfsd's legacy client tracking. The module contains this string only if
-/// it was built with that feature.
+/// The default directory of nfsd's legacy client tracking. The nfsd kernel module contains this
+/// string only if it was built with that feature, which berth's file servers need.
 const LEGACY_TRACKING: &[u8] = b"/var/lib/nfs/v4recovery";
 
 pub struct Kernel {
@@ -84,8 +84,8 @@ impl Kernel {
             .into_iter()
             .find(|folder| folder.is_dir())
             .with_context(|| format!("no modules of {release} in {}", unpacked.display()))?;
-        // A built-in nfsd cannot be inspected. In that case the file server reports a missing
-        // feature at run time.
+        // Check that the nfsd module has legacy client tracking. An nfsd built into the kernel
+        // cannot be inspected, so the file server then reports the missing feature at run time.
         let nfsd = ModuleTree::read(&modules)?.module("nfsd")?;
         ensure!(
             nfsd.is_none_or(|it| it.windows(LEGACY_TRACKING.len()).any(|it| it == LEGACY_TRACKING)),

@@ -37,7 +37,7 @@ pub struct ModuleTree {
 #[derive(Debug, Default, PartialEq, Eq)]
 struct ModuleInfo {
     depends: Vec<String>,
-    /// Soft dependencies (`softdep pre:`), which are loaded first if they exist.
+    /// Optional modules (`softdep pre:`) that are loaded before this module if the kernel has them.
     soft_depends: Vec<String>,
     aliases: Vec<String>,
 }
@@ -79,10 +79,11 @@ impl ModuleTree {
         Ok(order)
     }
 
-    /// Writes every module to `folder` as `NAME.ko`, for guests to load on demand. Returns the
-    /// index in which guests look up names. It has lines `module NAME DEPENDENCY...`, with the
-    /// dependencies in load order, and `alias PATTERN NAME`. [`ModuleTree::read`] can read `folder`
-    /// too.
+    /// Writes every module to `folder` as `NAME.ko`, for guests to load on demand.
+    /// [`ModuleTree::read`] can read the resulting folder too.
+    ///
+    /// Returns the text of the index in which guests look up module names. The index has lines
+    /// `module NAME DEPENDENCY...`, with the dependencies in load order, and `alias PATTERN NAME`.
     pub fn export(&self, folder: &Path) -> Result<String> {
         fs::create_dir_all(folder)
             .with_context(|| format!("cannot create {}", folder.display()))?;
@@ -104,7 +105,8 @@ impl ModuleTree {
             dependencies(&all, name, &mut BTreeSet::new(), &mut order);
             order.rotate_right(1);
             lines.push(format!("module {}\n", order.join(" ")));
-            // Aliases with a colon identify hardware, which a guest does not have.
+            // Omit module aliases that contain a colon. They identify hardware devices, which a
+            // guest does not have.
             let aliases = info.aliases.iter().filter(|alias| !alias.contains([':', ' ']));
             lines.extend(aliases.map(|it| format!("alias {} {name}\n", it.replace('-', "_"))));
         }
@@ -163,8 +165,8 @@ impl ModuleTree {
     }
 }
 
-/// Appends the hard and soft dependencies of `name`, and then `name` itself. Modules without a file
-/// are built in or absent, and are skipped.
+/// Appends the hard and soft dependencies of module `name` to the load order, and then `name`
+/// itself. Modules without a file are built in or absent, and are skipped.
 fn dependencies<'a>(
     all: &BTreeMap<&'a str, ModuleInfo>,
     name: &str,

@@ -168,8 +168,8 @@ impl Apt {
                 fs::remove_dir_all(folder)?;
             }
             fs::create_dir_all(folder)?;
-            // As root, apt would otherwise download as its sandbox user, which cannot write to this
-            // directory, and print a warning.
+            // When run as root, apt downloads as its sandbox user by default. That user cannot
+            // write to this directory, so override it to avoid a warning.
             let mut apt = command("apt-get");
             apt.args(["-q", "-o", "APT::Sandbox::User=root", "download", package]);
             succeed(apt.current_dir(folder).stdout(Stdio::from(std::io::stderr())))?;
@@ -197,8 +197,8 @@ impl Apt {
         .with_context(|| format!("cannot install {}", packages.join(" ")))
     }
 
-    /// Refreshes the package lists, at most once. A failure is only printed, because the failing
-    /// archive may be unrelated to the packages needed here.
+    /// Refreshes apt's package lists, at most once. A failure is printed but not returned, because
+    /// the failing repository may be unrelated to the packages needed here.
     fn refresh_lists(&self) -> Result<()> {
         if self.lists_are_fresh.replace(true) {
             return Ok(());
@@ -243,7 +243,7 @@ fn install_privilege() -> InstallPrivilege {
     if find("sudo").is_none() {
         return InstallPrivilege::Unavailable;
     }
-    // On a terminal, sudo can prompt for a password. Otherwise it must work without a password.
+    // sudo is usable if it can prompt for a password on a terminal, or if it needs no password.
     let silent = || command("sudo").args(["-n", "true"]).stderr(Stdio::null()).status();
     if std::io::stdin().is_terminal() || silent().is_ok_and(|status| status.success()) {
         InstallPrivilege::Sudo
@@ -253,7 +253,7 @@ fn install_privilege() -> InstallPrivilege {
 }
 
 /// Returns a command that runs `words` through `env` as root. The caller must have checked that
-/// this is allowed.
+/// this process is root or can use sudo.
 fn privileged(words: &[&str]) -> Command {
     let mut run = if is_root() {
         command("env")

@@ -33,8 +33,9 @@ pub fn find(program: &str) -> Option<PathBuf> {
 pub fn command(program: impl AsRef<std::ffi::OsStr>) -> Command {
     let mut command = Command::new(program);
     command.env("PATH", search_path());
-    // Remove the variables that Cargo set for this package. Build scripts that watch them would
-    // otherwise rerun, and their dependents recompile, whenever Cargo is also run by hand.
+    // Do not pass on the environment variables that Cargo set for this package. A nested Cargo
+    // build would see different values than a build started by hand, so build scripts that watch
+    // these variables would rerun and their dependents recompile.
     for (name, _) in env::vars_os() {
         let text = name.to_string_lossy();
         if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {

@@ -326,8 +326,8 @@ fn terminal(parts: &Parts) -> Outcome<String> {
          until [ \"$line\" = quit ]; do read line && echo and $line; done; \
          cat > /dev/null; exit 6",
     );
-    // busybox's `read` returns the same failure for a trap and for EOF. The loop therefore ends on
-    // the word "quit", and Ctrl-D is tested with `cat`.
+    // busybox's `read` fails in the same way when a trapped signal interrupts it as at EOF. The
+    // script's read loop therefore ends on the word "quit", and EOF (Ctrl-D) is tested with `cat`.
     spec.process.stdio = Stdio::Terminal { stdin: true, rows: 40, columns: 100 };
     let mut machine = boot(parts, "terminal", &spec)?;
     let has = |text: &'static str| {
@@ -373,8 +373,8 @@ fn missing_programs(parts: &Parts) -> Outcome<String> {
 fn signals(parts: &Parts) -> Outcome<String> {
     let mut machine = boot(parts, "signals-kill", &spec(&["sleep", "1000"]))?;
     started(&mut machine)?;
-    // The process is PID 1 of its namespace and has no handlers, so it ignores SIGTERM. SIGKILL
-    // ends it.
+    // The container's process is PID 1 of its namespace and has no signal handlers, so it ignores
+    // SIGTERM. Only SIGKILL ends it.
     machine.send(&HostToGuest::Signal { number: 15 })?;
     machine.send(&HostToGuest::SampleStats)?;
     let stats = machine.expect("stats", |message| match message {

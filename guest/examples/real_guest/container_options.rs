@@ -98,8 +98,8 @@ fn health(parts: &Parts) -> Outcome<String> {
     Ok(String::new())
 }
 
-/// A health check that is interrupted by a pause does not fail, even if its timeout expires during
-/// the pause.
+/// A health check that is interrupted by a pause of the container does not fail, even if its
+/// timeout expires during the pause.
 fn halted_check(parts: &Parts) -> Outcome<String> {
     let mut spec = spec(&["sleep", "1000"]);
     let timeout = Duration::from_secs(5);
@@ -172,8 +172,8 @@ fn offline_inspection(parts: &Parts) -> Outcome<String> {
     Ok(String::new())
 }
 
-/// A container that is frozen with a timeout (`Halt`) resumes by itself, with no message from the
-/// node and across a node restart.
+/// A container whose cgroup is frozen with a timeout (`Halt`) resumes by itself, without a message
+/// from the node and even if the node restarts meanwhile.
 fn halt(parts: &Parts) -> Outcome<String> {
     let mut machine = boot(parts, "halt", &shell("while :; do echo on; sleep 0.1; done"))?;
     started(&mut machine)?;

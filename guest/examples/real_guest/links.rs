@@ -80,7 +80,8 @@ fn node_restart(parts: &Parts) -> Outcome<String> {
     check("stdin received", stdin_received, 3)?;
     check("stdin credit", stdin_upto >= STDIN_WINDOW, true)?;
     machine.send(&HostToGuest::StdinData { bytes: b"lo\n".to_vec() })?;
-    // The process exits, but the node restarts before it handles the exit report.
+    // Let the container's process exit, and restart the node before it has handled the guest
+    // agent's exit report.
     machine
         .log_until("got", |log| log.last().is_some_and(|record| record.stream == Stream::Exit))?;
     machine.restart_node()?;

@@ -105,7 +105,8 @@ impl Machine {
         let fields: Vec<&str> =
             stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
         let ticks = |at: usize| fields.get(at).and_then(|field| field.parse::<f64>().ok());
-        // utime and stime, in hundredths of a second.
+        // Sum the `utime` and `stime` fields of `/proc/PID/stat`, which are in hundredths of a
+        // second.
         Ok((ticks(11).unwrap_or(0.0) + ticks(12).unwrap_or(0.0)) / 100.0)
     }
 
@@ -168,7 +169,8 @@ impl Machine {
         control.set_read_timeout(Some(GUEST_TIMEOUT))?;
         writeln!(control, "{{\"execute\":\"qmp_capabilities\"}}")?;
         writeln!(control, "{{\"execute\":\"{command}\",\"arguments\":{arguments}}}")?;
-        // Read the QMP greeting and the responses to both commands.
+        // Read the QMP greeting, and the responses to `qmp_capabilities` and to the requested
+        // command.
         let mut answers = String::new();
         let mut buffer = [0; 1024];
         while answers.matches("\"return\"").count() < 2 {

@@ -52,7 +52,8 @@ fn isolation(parts: &Parts) -> Outcome<String> {
     for hidden in ["/modules", "/base", "/delta", "/container", "/init"] {
         check(&format!("{hidden} in {out}"), out.contains(hidden), false)?;
     }
-    // Check the exact error of each command: a failure for any other reason would prove nothing.
+    // Check the exact error of each forbidden command. A command that failed for another reason
+    // would not prove that the container is confined.
     for refused in [
         "cat: can't open '/n/agent': Operation not permitted",
         "dd: can't open '/n/disk': Operation not permitted",
@@ -119,8 +120,9 @@ fn network(parts: &Parts) -> Outcome<String> {
     Ok(String::new())
 }
 
-/// The container joins and leaves networks. The networks have no peers to test against, so the
-/// container prints its own network configuration.
+/// Connects the container to networks and disconnects it again. The networks have no other machines
+/// to exchange traffic with, so the test checks the network configuration that the container
+/// prints.
 fn nics(parts: &Parts) -> Outcome<String> {
     let mut spec = shell(
         "while read line; do ip -4 addr | awk '$1 == \"inet\" && $NF != \"lo\" { print $NF, $2 }'; \
@@ -199,8 +201,9 @@ fn nics(parts: &Parts) -> Outcome<String> {
     Ok(String::new())
 }
 
-/// The DHCP server of QEMU's user network renews the lease. If the lease names a nonexistent
-/// server, the address is removed on expiry.
+/// Tests DHCP lease renewal. If the lease names the DHCP server of QEMU's user network, the guest
+/// keeps its address. If it names a nonexistent server, the address is removed when the lease
+/// expires.
 fn lease(parts: &Parts) -> Outcome<String> {
     let network = user_network();
     for (server, addresses) in [(2, "1\n"), (99, "0\n")] {
@@ -271,7 +274,8 @@ fn bare_machine(parts: &Parts) -> Outcome<String> {
 }
 
 fn broken_agent(parts: &Parts) -> Outcome<String> {
-    // An initramfs without modules: the agent cannot even find its ports.
+    // Boot with an initramfs that has no kernel modules, so that the guest agent cannot even find
+    // its virtio ports.
     let initramfs = parts.work.join("broken");
     crate::initramfs::write_agent_alone(&initramfs, &parts.agent)?;
     let parts = Parts { initramfs, ..parts.clone() };

@@ -147,8 +147,8 @@ fn volume_read_only(parts: &Parts) -> Outcome<String> {
     let (out, err, _) = finish(boot(false)?, &read)?;
     check(&err, (out.as_str(), err.contains("Read-only file system")), ("x\n", true))?;
 
-    // Kill the VM of the next container that writes the volume. That leaves an unclean journal,
-    // which a read-only mount cannot replay.
+    // Start another container that writes to the volume, and kill its VM. That leaves the volume's
+    // file system journal unclean, and a read-only mount cannot replay it.
     let mut machine = boot(true)?;
     ready(&mut machine)?;
     let script = "echo y > /data/y; sync; echo up; sleep 1000";

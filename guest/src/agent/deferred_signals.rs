@@ -9,23 +9,26 @@
 use super::{Agent, Phase, SECOND, SIGKILL, STUCK_AFTER, log_failure};
 use crate::clock;
 
-/// Time that a program has to install its signal handlers. After that, signals are no longer
-/// deferred.
+/// Time that the container's main process has to install its signal handlers. During this time, the
+/// agent holds back signals that the process does not handle yet.
 const STARTUP_WINDOW: u64 = 30 * SECOND;
-/// Interval between checks of whether a deferred signal can be delivered.
+/// Interval at which the agent checks whether the container's main process has installed a handler
+/// for a deferred signal.
 const POLL_INTERVAL: u64 = SECOND / 20;
 /// SIGKILL, SIGCONT and SIGSTOP need no handler.
 const ALWAYS_DELIVERED: [u8; 3] = [9, 18, 19];
-/// Mask bit of signal 32, which is reserved for the C library. Only the library blocks it, together
-/// with all other signals, and only while it starts a process or thread. Afterwards the kernel
-/// still drops signals without a handler, so such a mask must be ignored.
+/// The bit of signal 32 in a signal mask. That signal is reserved for the C library, which blocks
+/// it, along with all other signals, only briefly while it starts a process or thread. Blocked
+/// signals in a mask with this bit must not count as deliverable: once they are unblocked, the
+/// kernel still drops those without a handler.
 const LIBC_SIGNAL: u64 = 1 << 31;
 
 /// Signals that wait for the main process to install handlers.
 #[derive(Debug, Default)]
 pub(super) struct DeferredSignals {
     signals: Vec<u8>,
-    /// Time of the next check, as guest uptime in nanoseconds.
+    /// Guest uptime, in nanoseconds, at which the agent next checks whether a deferred signal can
+    /// be delivered.
     next_check: u64,
     startup_ends_at: u64,
 }
@@ -35,7 +38,8 @@ impl DeferredSignals {
         (!self.signals.is_empty()).then_some(self.next_check)
     }
 
-    /// Starts the startup window. Called once the main process has executed its program.
+    /// Starts the period in which signals without a handler are deferred. Called once the main
+    /// process has executed its program.
     pub fn program_started(&mut self, now: u64) {
         self.startup_ends_at = now + STARTUP_WINDOW;
         self.next_check = now;

@@ -22,7 +22,8 @@ use std::collections::BTreeMap;
 const EXECS_MAX: usize = 1000;
 /// Maximum output bytes per message. With its header, such a message fits in one channel frame.
 const CHUNK_MAX: usize = 32_000;
-/// Bytes of the channel's flow-control window that exec output leaves free for other messages.
+/// Bytes of the flow-control window of the channel to the node that exec output must leave free for
+/// other messages.
 const RESERVE: usize = 64 << 10;
 /// How long to wait for output after the exec's process has exited, if other processes keep its
 /// pipes open. Docker does the same.
@@ -34,21 +35,23 @@ const PIPE_REMAINDER_MAX: u64 = PIPE as u64 + (64 << 10);
 pub(super) struct ExecProcess {
     process: Process,
     stdin: Stdin,
-    /// Flow-control credit used for output so far. `upto` is the total credit granted.
+    /// Flow-control credit that this exec's output has used so far. `upto` is the total credit that
+    /// the node has granted.
     sent: u64,
     upto: u64,
     /// The client has detached, so output is discarded.
     detached: bool,
-    /// The node was sent `Started`.
+    /// Whether the `Started` message for this exec has been sent to the node.
     started: bool,
     exit: Option<Exit>,
 }
 
 struct Exit {
     cause: ExitCause,
-    /// Deadline for waiting for further output.
+    /// Time at which the agent stops waiting for more output from the exited exec.
     deadline: u64,
-    /// Number of bytes that may still be read after the exit.
+    /// Number of output bytes that may still be read from the exec's pipes after its process has
+    /// exited.
     remaining: u64,
 }
 
@@ -79,7 +82,8 @@ impl Agent {
     }
 
     fn forward_to_exec(&mut self, exec: u32, message: ToExec) {
-        // The exec may already have exited without the node knowing yet.
+        // Ignore a message for an unknown exec: it may have exited before the node learned of the
+        // exit.
         let Some(entry) = self.execs.get_mut(&exec) else { return };
         match message {
             ToExec::Start(_) | ToExec::Errand(_) => {}
@@ -128,8 +132,8 @@ impl Agent {
         }
         let deadline = clock::uptime_ns() + OUTPUT_TIMEOUT;
         for entry in self.execs.values_mut() {
-            // Skip execs that have already exited: they stay here until their output is drained,
-            // and their PID may have been reused.
+            // Match the reaped PID only against execs that have not exited yet. An exited exec
+            // stays in the table until its output is drained, and its PID may have been reused.
             if entry.exit.is_none() && i64::from(entry.process.pid) == i64::from(pid) {
                 entry.exit = Some(Exit { cause, deadline, remaining: PIPE_REMAINDER_MAX });
                 for end in [End::Status, End::Stdout, End::Stderr] {
@@ -160,7 +164,8 @@ impl Agent {
                     return false;
                 }
             }
-            // The node drops output that comes before `Started`, such as the message of a failed execve.
+            // Hold back the exec's output until `Started` has been sent, because the node drops
+            // earlier output, such as the error message of a failed execve.
             let sent_output = entry.started && self.pump_exec_output(exec, entry);
             progressed |= sent_output | entry.pump_stdin();
             if let Some(upto) = entry.stdin.credit_to_report() {
@@ -186,7 +191,8 @@ impl Agent {
                 self.buffer.len()
             } else {
                 self.fill_channel();
-                // Queued messages are sent before new output.
+                // Leave no window for exec output while other messages to the node are queued, so
+                // that those are sent first.
                 let window = if self.unsent.is_empty() { self.endpoint.room() } else { 0 };
                 let credit = output_within(entry.upto.saturating_sub(entry.sent));
                 credit.min(window.saturating_sub(RESERVE)).min(self.buffer.len())
@@ -244,7 +250,7 @@ impl ExecProcess {
         self.stdin.end();
     }
 
-    /// Polls for the child's start result.
+    /// Polls for the child process's report of whether it started the exec's program.
     fn receive_start(&mut self, poller: &Poller) -> Option<Result<FromExec, StartFailure>> {
         match self.process.poll_start(poller) {
             Ok(None) => None,
@@ -306,8 +312,8 @@ impl ExecProcess {
             return true;
         }
         let mut progressed = false;
-        // Write until the stdin pipe is full, because the exec's process may be scheduled between
-        // two iterations of the event loop.
+        // Keep writing until the stdin pipe is full. The exec's process may be scheduled before the
+        // next iteration of the event loop, and should then find as much input as possible.
         while !self.stdin.front().is_empty() {
             match pipe.write_vectored(&self.stdin.pieces()) {
                 Ok(None) => break,
@@ -324,8 +330,8 @@ impl ExecProcess {
         progressed
     }
 
-    /// Returns the exit cause once no more output is expected. `container_exiting` ends the wait as
-    /// soon as the output is idle.
+    /// Returns the exec's exit cause once its process has exited and no more output is expected. If
+    /// `container_exiting` is set, the wait for output ends as soon as none is pending.
     fn final_exit_cause(&self, sent_output: bool, container_exiting: bool) -> Option<ExitCause> {
         let exit = self.exit.as_ref()?;
         let late = clock::uptime_ns() >= exit.deadline;

@@ -16,16 +16,18 @@ use berth_model::guest::{ExitCause, FLUSH_SECONDS};
 use rustix::fd::{AsRawFd as _, RawFd};
 use std::io;
 
-/// An unmount only releases the client's state early, so it is not worth a long wait.
+/// Timeout for unmounting NFS volumes. It is short, because unmounting only makes the server
+/// release this client's state sooner.
 const UNMOUNT_TIMEOUT: u64 = 2 * SECOND;
 
 #[derive(Default)]
 pub(super) struct Flush {
-    /// The mounts to flush. Empty once the unmount has started.
+    /// The NFS mounts to flush. Empty once the unmount has started.
     mounts: Vec<NfsMount>,
-    /// The PID of the child that runs the current step, and its deadline as guest uptime.
+    /// The PID of the child process that runs the current step (sync or unmount), and the step's
+    /// deadline as guest uptime.
     child: Option<(u32, u64)>,
-    /// The reason why writes may have been lost.
+    /// The reason why writes to an NFS volume may have been lost.
     pub error: Option<String>,
 }
 
@@ -36,10 +38,12 @@ impl Flush {
             return flush;
         }
         let synced = spawn(&flush.descriptors(), || {
-            // Sync local disks first, because the NFS servers may not respond. The agent repeats
-            // this sync and reports its errors.
+            // Sync local disks first, because the NFS sync below may hang on an unresponsive
+            // server. Errors are ignored here: the agent syncs local disks again later and reports
+            // them then.
             let _ = power::sync_disks();
-            // `sync` also covers submounts, but reports no errors.
+            // `sync` also flushes submounts of the NFS volumes, but reports no errors. The `syncfs`
+            // calls below report them.
             rustix::fs::sync();
             let failed = flush.mounts.iter().filter_map(|it| rustix::fs::syncfs(&it.file).err());
             failed.map(rustix::io::Errno::raw_os_error).max().unwrap_or(0)
@@ -75,8 +79,8 @@ impl Flush {
         super::log_failure(self.unmount());
     }
 
-    /// Returns whether a step has just timed out. The mounts then stay open, because closing them
-    /// would block.
+    /// Returns whether the sync or unmount step has just timed out. After a timeout the NFS mounts
+    /// stay open, because closing them would block.
     pub fn expire(&mut self) -> bool {
         let expired = self.child.take_if(|(_, deadline)| clock::uptime_ns() >= *deadline).is_some();
         if expired && !self.mounts.is_empty() {

@@ -20,7 +20,7 @@ pub(super) struct Checks {
     process: ProcessSpec,
     timeout: Duration,
     monitor: HealthMonitor,
-    /// Start time of the next check, as guest uptime in nanoseconds.
+    /// Start time of the next health check, as guest uptime in nanoseconds.
     next: u64,
     halted: bool,
     running: Option<Running>,
@@ -30,7 +30,7 @@ struct Running {
     process: Process,
     started_at: u64,
     started_ns: u64,
-    /// Time at which the check times out, as guest uptime in nanoseconds.
+    /// Time at which the running health check times out, as guest uptime in nanoseconds.
     deadline: u64,
     timed_out: bool,
     output: Vec<u8>,
@@ -154,7 +154,8 @@ impl Running {
                 }
             }
         }
-        // Descendants of the check may keep its output open, so do not wait for EOF.
+        // Finish when the health check's process exits, without waiting for EOF: its descendants
+        // may keep the output pipe open.
         self.exit.map(|cause| (cause.code(), None))
     }
 }
@@ -236,7 +237,8 @@ mod tests {
             .spawn()
             .unwrap();
         let mut output = child.stdout.take().unwrap();
-        // Once the shell has written a byte, it has forked its child.
+        // Wait for the shell's first byte of output, which shows that it has forked its background
+        // child.
         output.read_exact(&mut [0]).unwrap();
         let process = Process::outside(&child, CHECK, &Poller::new().unwrap());
         let check = HealthCheck {

@@ -63,7 +63,8 @@ impl Agent {
         volumes: &mut Volumes,
     ) -> Result<Process, AgentError> {
         volumes.mount(spec, &mut self.uevents)?;
-        // A warm-up run keeps the NFS modules: the real container may need them.
+        // Discard the NFS kernel modules, except in a warm-up run: the real container that follows
+        // the warm-up may need them.
         if !self.warming_up {
             modules::discard(modules::NFS)?;
         }
@@ -193,8 +194,8 @@ impl Agent {
             self.exec_exited(pid, cause);
             return Ok(());
         }
-        // Read the start result before handling the exit: a process may exit immediately after it
-        // starts.
+        // Read the main process's start result before handling its exit, because the process may
+        // have exited immediately after it started.
         self.woken(Token::Process(MAIN, End::Status));
         while self.poll_container()? {}
         let starved = self.stalls.take().is_some_and(|stalls| stalls.killed);
@@ -211,7 +212,8 @@ impl Agent {
                 }
                 self.phase = Phase::Ending { container, root, exit, recorded: None };
             }
-            // A failed start has already been reported.
+            // The container is not running, so there is no exit to handle. If the main process
+            // failed to start, that has already been reported to the node.
             other @ (Phase::Idle
             | Phase::Starting { .. }
             | Phase::Ending { .. }
@@ -220,8 +222,8 @@ impl Agent {
         Ok(())
     }
 
-    /// Syncs the disks if a killed process is stuck. The sync runs in a child, so that the agent
-    /// can still report an exit.
+    /// Syncs the disks if the container's main process has not exited soon after SIGKILL. The sync
+    /// runs in a child process, so that the agent can still report the exit if it happens.
     pub(super) fn flush_if_stuck(&mut self) {
         if self.stuck_at.take_if(|at| clock::uptime_ns() >= *at).is_some() {
             log_failure(flush::spawn(&[], || power::sync_disks().is_err().into()).map(drop));
@@ -240,7 +242,8 @@ impl Agent {
     /// writes the exit record, flushes the disks, and reports the exit to the node.
     pub(super) fn finish_exit(&mut self) -> Result<bool, AgentError> {
         let give_up = self.overdue();
-        // Execs die with the main process, and their exits are reported first.
+        // Exec processes die with the container's main process. Wait until their exits are reported
+        // to the node before reporting the container's.
         if !self.execs.is_empty() && !give_up && matches!(self.phase, Phase::Ending { .. }) {
             return Ok(false);
         }
@@ -248,8 +251,8 @@ impl Agent {
             return Ok(false);
         };
         let Some(status) = *recorded else {
-            // The node treats a recorded exit as clean, so the record is written only after the NFS
-            // flush.
+            // Write the exit record to the log only after the NFS flush, because the node treats a
+            // container with an exit record as cleanly shut down.
             if !container.output_ended() && !give_up || !self.flush.is_finished() {
                 return Ok(false);
             }

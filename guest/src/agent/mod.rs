@@ -49,10 +49,11 @@ use std::collections::{BTreeMap, VecDeque};
 use volume_freeze::Frozen;
 
 const SECOND: u64 = 1_000_000_000;
-/// How long a power-off waits for the process to exit and for its output to be written.
+/// How long a power-off waits for the container's main process to exit and for its output to be
+/// logged.
 const POWER_OFF_TIMEOUT: u64 = 5 * SECOND;
-/// The disks are flushed if the process still exists this long after SIGKILL, because the node may
-/// then cut the power.
+/// If the container's main process still exists this long after SIGKILL, the agent flushes the
+/// disks, because the node may then power off the VM.
 const STUCK_AFTER: u64 = 2 * SECOND;
 const SIGKILL: u8 = 9;
 
@@ -60,7 +61,7 @@ pub struct Agent {
     poller: Poller,
     signals: Source,
     port: Source,
-    /// Requests for kernel modules.
+    /// The socket on which `modprobe` inside the guest requests kernel modules from the node.
     modules: Source,
     /// The log port, opened by `Setup`. A VM that only probes whether guests boot has no log port.
     log: Option<Source>,
@@ -73,38 +74,45 @@ pub struct Agent {
     unsent: VecDeque<GuestToHost>,
     wall: WallClock,
     phase: Phase,
-    /// The running process is a warm-up, not a container.
+    /// Whether the running process is a warm-up run, which rehearses a container start, instead of
+    /// the real container.
     warming_up: bool,
     output: Output,
     stdin: Stdin,
     deferred_signals: DeferredSignals,
     /// Exec processes, by the ID that the node allocated.
     execs: BTreeMap<u32, ExecProcess>,
-    /// Round-robin cursor: the next pass over the execs starts at this ID, or at the next higher ID
-    /// in use.
+    /// Round-robin cursor over the exec processes: the next pass of I/O starts at the exec with
+    /// this ID, or at the next higher ID in use.
     next_exec: u32,
     /// Health check state. Set while a container with a health check runs.
     checks: Option<Checks>,
     interfaces: Interfaces,
-    /// NIC configuration that arrived before `Setup`, which consumes it.
+    /// NIC configuration that the node sent before its `Setup` message. It is applied during
+    /// `Setup`.
     nics: Option<Box<GuestNics>>,
     host_files: Option<HostFiles>,
-    /// Watches for memory stalls. Set only for a container with a memory limit.
+    /// Detects a container that stalls for lack of memory. Set only if the container has a memory
+    /// limit.
     stalls: Option<StallWatch>,
-    /// The freezer state that the node requested, until the cgroup reaches that state.
+    /// The cgroup freezer state that the node requested (true for frozen). Cleared once the
+    /// container's cgroup reaches that state.
     freezing: Option<bool>,
     paused: bool,
-    /// The time at which a temporary freeze of the container ends, even if no node is connected.
+    /// The time at which a timed cgroup freeze of the container (`Halt`) ends, even if no node is
+    /// connected.
     halted_until: Option<u64>,
     /// Volumes whose file systems are temporarily frozen.
     frozen: Frozen,
     group: Option<OwnedFd>,
     /// Deadline after which the VM powers off even if the shutdown is incomplete.
     power_off_by: Option<u64>,
-    /// Time at which a process that was sent SIGKILL counts as stuck.
+    /// Time at which the container's main process, which was sent SIGKILL, counts as stuck if it
+    /// has not exited.
     stuck_at: Option<u64>,
     flush: Flush,
-    /// Whether to write the exit record to the log. False during a host shutdown.
+    /// Whether to write the container's exit status to its log. False if the container is stopped
+    /// because its host shuts down.
     records_exit: bool,
     buffer: Vec<u8>,
 }
@@ -175,8 +183,8 @@ pub fn run(machine: Machine) -> Result<&'static str, AgentError> {
         stuck_at: None,
         flush: Flush::default(),
         records_exit: true,
-        // Each transfer to or from a pipe costs two context switches, so the buffer holds a full
-        // pipe.
+        // The buffer is as large as a pipe, so that one transfer can empty or fill the pipe. Each
+        // transfer costs two context switches.
         buffer: vec![0; crate::container::PIPE],
     };
     loop {
@@ -280,9 +288,11 @@ impl Agent {
             .min()
     }
 
-    /// Returns the time at which a guest whose container has ended powers off without a request.
-    /// Returns `None` after a failed flush: the log does not record the failure, so the guest must
-    /// wait until a node receives the error.
+    /// Returns the time at which a guest whose container has ended powers off without a request
+    /// from the node.
+    ///
+    /// Returns `None` if flushing the container's writes failed. The container's log does not
+    /// record that failure, so the guest must stay up until a node has received the error.
     fn linger_until(&self, closed_at: u64) -> Option<u64> {
         self.flush.error.is_none().then_some(closed_at + LINGER_SECONDS * SECOND)
     }

@@ -14,7 +14,8 @@ impl Agent {
         let mut progressed = false;
         match self.port.fill(&mut self.buffer) {
             Ok(None) => {}
-            // The host side is disconnected. An epoll event signals when it reconnects.
+            // A zero-length read means that the host side of the virtio port is disconnected. An
+            // epoll event signals when it reconnects.
             Ok(Some(0)) => self.port.readable = false,
             Ok(Some(count)) => {
                 progressed = true;
@@ -52,7 +53,8 @@ impl Agent {
             HostToGuest::Setup(spec) => self.set_up(&spec)?,
             HostToGuest::Rehearse(spec) => self.start_warm_up(&spec)?,
             HostToGuest::Clock { unix_ns } => {
-                // While the guest is idle, no process can observe a jump, so step the clock.
+                // While no container exists, no process can observe a clock jump, so set the clock
+                // directly instead of adjusting it gradually.
                 let idle = matches!(self.phase, Phase::Idle);
                 let result =
                     if idle { clock::set_wall_ns(unix_ns) } else { self.wall.follow(unix_ns) };
@@ -118,14 +120,16 @@ impl Agent {
         // Thaw volumes first: a process that is blocked writing to a frozen volume cannot be
         // killed.
         self.frozen.expire_all();
-        // An exiting process flushes its open NFS files, which needs the longer timeout.
+        // Use the longer timeout if the container has NFS mounts, because its process flushes its
+        // open NFS files as it exits.
         let writes_nfs = self.container().is_some_and(|it| !it.nfs_mounts.is_empty());
         let timeout = if writes_nfs { FLUSH_SECONDS * SECOND } else { POWER_OFF_TIMEOUT };
         self.power_off_by.get_or_insert(clock::uptime_ns() + timeout);
         self.signal(SIGKILL);
     }
 
-    /// Before `Setup`, the NICs are only recorded. `Setup` reports any failure to configure them.
+    /// Applies the node's NIC configuration. Before the `Setup` message, the configuration is only
+    /// stored; `Setup` then applies it and reports any failure.
     fn set_nics(&mut self, nics: Box<GuestNics>) {
         match self.phase {
             Phase::Idle => self.nics = Some(nics),
@@ -188,7 +192,7 @@ impl Agent {
         }
         self.fill_channel();
         let mut progressed = false;
-        // The port accepts one frame per write.
+        // Write frames one at a time, because the virtio port accepts one frame per write.
         while let outgoing @ [_, ..] = self.endpoint.outgoing() {
             match self.port.write(outgoing) {
                 Ok(None) => break,

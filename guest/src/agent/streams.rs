@@ -36,8 +36,8 @@ impl Agent {
                     open.readable = count == room || terminal || ending;
                     progressed = true;
                 }
-                // No process has the terminal open. It may be reopened while the process is
-                // running.
+                // EIO means that no process has the container's terminal open. Keep the master
+                // side, because the terminal may be reopened while the main process is running.
                 Err(Errno::IO) if !ending => open.readable = false,
                 Err(Errno::IO) => *source = None,
                 Err(error) => {

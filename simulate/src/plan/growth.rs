@@ -18,8 +18,9 @@ const COLUMNS: [&str; 7] = [
     "bytes_per_vm",
 ];
 
-/// Runs the benchmark for every cell size. `program` with `arguments` must call [`super::run`], not
-/// the growth benchmark, and print JSON.
+/// Runs the benchmark for every cell size, each in a child process started as `program` with
+/// `arguments`. The child must call [`super::run`], not this function, and print the report as
+/// JSON.
 pub fn run(
     options: &Options,
     program: &Path,

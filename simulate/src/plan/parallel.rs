@@ -27,7 +27,8 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
-/// Maximum number of batches measured per case, whatever the number of planners.
+/// Maximum number of placement batches measured per benchmark case, summed over all planner
+/// threads.
 const BATCHES_MAX: u64 = 400;
 
 /// A message to a planner.
@@ -42,7 +43,7 @@ enum PlannerOutput {
     Done(usize, Result<PlaceAnswer, PlaceFailure>, u64),
 }
 
-/// A filled cell and the source of further requests.
+/// A cell that is already filled with placements, and the source of further placement requests.
 pub struct ParallelFixture {
     commits: Commits,
     mix: Mix,
@@ -74,7 +75,8 @@ struct ParallelResults {
     conflicts: u64,
 }
 
-/// Measures 1, 2, 4 … up to `planners` threads in turn, on the same fixture.
+/// Measures placement with 1, 2, 4 … up to `planners` planner threads, one thread count after
+/// another on the same cell.
 pub fn run(
     report: &mut BenchReport,
     mut fixture: ParallelFixture,
@@ -146,7 +148,7 @@ impl Planner {
         Planner { number, worker: PlacementWorker::new(limits()), rng, outputs }
     }
 
-    /// Processes inputs until either channel is closed.
+    /// Runs a planner thread until its input channel or its output channel is closed.
     fn run(mut self, orders: &Receiver<PlannerInput>) {
         for order in orders {
             let fleet = match order {
@@ -206,8 +208,8 @@ impl Committer<'_> {
         }
         let (mut batches_sent, mut in_flight) = (orders.len() as u64, orders.len());
         while in_flight > 0 {
-            // The channel closes only if the planners panicked. Leaving the thread scope propagates
-            // the panic.
+            // The channel closes only if the planner threads panicked. Leaving the thread scope
+            // then propagates that panic.
             let Ok(output) = output.recv() else { break };
             match output {
                 PlannerOutput::Proposed(planner, number, bytes) => {

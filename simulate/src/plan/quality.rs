@@ -20,7 +20,8 @@ use berth_scheduler_solvers::packing;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-/// Maximum number of hosts. The full scan is too slow on larger cells.
+/// Maximum number of hosts in the placement quality benchmark. Its baseline, which scans all hosts
+/// for every placement, is too slow on larger cells.
 const HOSTS_MAX: u32 = 200;
 const VMS_PER_HOST: u32 = 10;
 /// Steady-state VM count, in percent of the count that the cell is sized for. The slack leaves the
@@ -67,12 +68,13 @@ pub fn run(
     Ok(())
 }
 
-/// The production engine and a full scan, given the same arrivals and departures.
+/// Two placers that get the same VM arrivals and departures: the production engine, and a baseline
+/// that scans all hosts.
 struct Pair {
     engine: Engine,
     scan_commits: Commits,
-    /// Each request's reservation in the engine's fleet and in the scan's fleet. `None` if it was
-    /// refused.
+    /// For each request, its reservation in the production engine's fleet and in the full-scan
+    /// baseline's fleet. An element is `None` if that placer refused the request.
     placed: Vec<[Option<ReservationId>; 2]>,
     decided: u64,
     same: u64,
@@ -109,7 +111,8 @@ impl Pair {
                 let place = scan::decide(pair.scan_commits.fleet(), &guides, &query);
                 let mut id = None;
                 if let Some(place) = place {
-                    // The scan has a separate fleet, so its IDs need not match the engine's.
+                    // The full-scan baseline has its own fleet, so its reservation IDs need not
+                    // match the production engine's.
                     let number = u128::from(next) << 64 | u128::from(pair.decided);
                     let held = HeldPlacement {
                         id: ReservationId::from_bytes(number.to_be_bytes()),

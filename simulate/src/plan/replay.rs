@@ -18,15 +18,19 @@ use berth_scheduler_solvers::packing;
 use std::time::Duration;
 
 const CASE: &str = "replay";
-/// Hosts added to the lower bound on the host count, in thousandths of that bound.
+/// Spare hosts in the replayed cell, beyond the lower bound on the hosts that the trace needs, in
+/// thousandths of that bound.
 const EXTRA_HOSTS_PERMILLE: u64 = 50;
-/// Number of points in the trace at which the linear programme for the host count is solved.
+/// Number of points in the trace at which the bin-packing linear programme is solved to get a lower
+/// bound on the host count.
 const PROGRAMMES: usize = 8;
-/// Minimum number of events between two instants at which the linear programme is solved.
+/// Minimum number of VM arrivals and departures between two points in the trace at which the
+/// bin-packing linear programme is solved.
 const MIN_EVENT_DISTANCE: usize = 2_000;
 const RECOUNTS: usize = 16;
 
-/// The lower bound on the hosts needed at a trace's peak, and its two components.
+/// The lower bound on the hosts needed at a trace's peak load. It is the larger of two bounds: from
+/// the total CPU and memory (`by_volume`), and from a bin-packing linear programme (`by_patterns`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Peak {
     pub bound: u64,
@@ -195,7 +199,8 @@ pub fn peak(azure: &Azure, events: &[Event], size: Resources) -> Peak {
         vms = vms.max(alive);
     }
     let by_volume = instants.iter().map(|(bound, _)| *bound).max().unwrap_or(0);
-    // Sort the fullest instants first, breaking ties by time.
+    // Sort the points in the trace by the number of hosts that their load needs, highest first.
+    // Ties go to the earlier point.
     instants.sort_by_key(|(bound, position)| (std::cmp::Reverse(*bound), *position));
     let mut chosen: Vec<usize> = Vec::new();
     for (_, position) in instants {

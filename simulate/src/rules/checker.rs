@@ -19,7 +19,7 @@ struct HostAttributes {
     flash: bool,
 }
 
-/// The current placements of one group.
+/// The current placements of one group of VMs to which a rule applies.
 #[derive(Clone, Debug, Default)]
 struct GroupPlacements {
     hosts: BTreeMap<HostId, u32>,
@@ -70,7 +70,8 @@ impl Referee {
         }
     }
 
-    /// Returns the violation, if any, that adding this placement to its group would cause.
+    /// Describes the rule violation, if any, that the placement `held` causes, given the existing
+    /// placements of its VM group (`present`).
     fn judge(
         &self,
         spec: &PlacementSpec,
@@ -174,7 +175,7 @@ mod tests {
     use berth_model::{NumaNodes, Permille, Placement, Strategy};
 
     /// Places consecutive requests on the hosts with the given indexes, and returns the number of
-    /// violations.
+    /// violations of the rule `kind`.
     fn check(kind: Kind, hosts: &[usize]) -> usize {
         let cell = SyntheticCell::new(64, 640, Permille(850), 1).cell(Strategy::Spread);
         let fleet = Commits::new(cell).unwrap();

@@ -26,9 +26,10 @@ const DOMAIN: &str = "domain";
 /// The reason why a placement was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Reason {
-    /// The request would have fit without its rule.
+    /// The request would have fit on a host if its placement rule were ignored.
     Rule,
-    /// The request would have fit without its rule and its NUMA binding.
+    /// The request would have fit on a host only if both its placement rule and its NUMA binding
+    /// were ignored.
     Numa,
     Room,
 }

@@ -16,9 +16,9 @@ pub const TIER: &str = "tier";
 pub const QUICK: &str = "quick";
 const SLOW: &str = "slow";
 const GROUP_SIZE: u64 = 10;
-/// The limit of the `AtMost` rule.
+/// Maximum number of VMs of one group per host under the `AtMost` rule.
 pub const AT_MOST: u32 = 2;
-/// The maximum skew of the `Spread` rule.
+/// Maximum difference between racks in their number of VMs of one group, under the `Spread` rule.
 pub const MAX_SKEW: u32 = 1;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,9 +37,9 @@ pub enum Kind {
     Away,
     /// At most two VMs of a group share a host.
     AtMost,
-    /// Groups in the `quick` tier run on hosts with flash storage.
+    /// VMs labelled with the `quick` tier must run on hosts with flash storage.
     Hosts,
-    /// Groups in the `quick` tier have their disks on fast datastores.
+    /// VMs labelled with the `quick` tier must have their disks on fast datastores.
     Datastores,
     /// Like `Apart`, but preferred instead of required.
     PreferredApart,
@@ -114,8 +114,9 @@ impl Kind {
             | Kind::Hosts
             | Kind::Datastores => Strength::Required,
         };
-        // A rule with a scope (host or rack) applies to each group of VMs separately. The other
-        // rules do not count VMs, so they need no grouping label.
+        // A rule that counts VMs per host or rack (its scope) applies to each group of VMs
+        // separately, so it names the group label. Rules without a scope count no VMs and need no
+        // group label.
         let each = kind.scope().map(|_| GROUP.to_owned());
         Some(RuleSpec { selector, each, strength, kind })
     }

@@ -20,8 +20,8 @@ use kinds::Kind;
 
 const BENCH: &str = "rules";
 const FILL: Permille = Permille(850);
-/// Columns of the summary table. A high `ratio_to_plain` is reported but fails no check, because
-/// timings depend on the machine.
+/// Columns of the summary table. `ratio_to_plain` compares a rule's placement cost with the cost
+/// without rules. A high ratio fails no check, because timings depend on the machine.
 const COLUMNS: [&str; 5] =
     ["cpu_us_per_decision", "ratio_to_plain", "placed", "refused", "violations"];
 
@@ -31,7 +31,8 @@ pub struct Options {
     pub vms: u32,
     pub seed: u64,
     pub strategy: Strategy,
-    /// Number of requests that are decided before they are applied as one command.
+    /// Number of placement requests that are decided together and then applied to the fleet as one
+    /// command.
     pub batch: u32,
     pub trace: Option<Source>,
 }
@@ -114,8 +115,8 @@ mod tests {
         }
     }
 
-    /// The racks differ in size, so not every VM fits. A request that is refused at first may be
-    /// placed later.
+    /// The racks differ in size, so the placement rules leave some VMs without a host. A request
+    /// that finds no host at first may still be placed later.
     #[test]
     fn rule_checks_pass_when_unequal_racks_cause_refused_placements() {
         let report = run(&Options { hosts: 20, vms: 100, batch: 256, ..options() }).unwrap();

@@ -39,8 +39,8 @@ fn random_policy_change(rng: &mut SimRng) -> CommandBody {
         policy.cpu_overcommit = Permille(1000 * rng.within(1..3) as u32);
         policy.cpu_reserve = Permille(250 * rng.within(0..4) as u32);
         policy.memory_reserve = Permille(250 * rng.within(0..4) as u32);
-        // Each container VM uses a hundredth of the datastore, so only a large disk reserve has an
-        // effect.
+        // Each container VM uses only a hundredth of the datastore, so the disk reserve must be
+        // large to make any placement fail.
         policy.disk_reserve = Permille(*rng.pick(&[0, 850, 900]).unwrap_or(&0));
     }
     CommandBody::SetPolicy { cluster: fixture::CLUSTER_ID, policy }

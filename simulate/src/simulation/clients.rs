@@ -40,8 +40,8 @@ enum PendingCall {
         called: Micros,
         answer: PendingAnswer<Result<Applied, ProposeError>>,
     },
-    /// A linearizable read. `acknowledged` is the highest index acknowledged to any client before
-    /// the read started.
+    /// A linearizable read. `acknowledged` is the highest log index acknowledged to any client
+    /// before the read started.
     Read {
         acknowledged: u64,
         called: Micros,
@@ -54,7 +54,7 @@ struct Client {
     request: Option<ClientRequest>,
     waiting: Option<(u64, PendingCall)>,
     owned: OwnedObjects,
-    /// Number of events that the client's watch has consumed.
+    /// Number of fleet events that the client has received through its event watch.
     watched: usize,
 }
 
@@ -65,8 +65,8 @@ pub struct Clients {
     acknowledged: u64,
     pub answered: u64,
     pub register: Register,
-    /// The commands that set up the cell, in reverse order. Client 0 sends them before any other
-    /// request.
+    /// The remaining commands that set up the cell, stored in reverse so that the next one is last.
+    /// Client 0 sends them before any other request.
     setup: Vec<CommandBody>,
 }
 
@@ -137,8 +137,9 @@ impl Clients {
             return true;
         }
         if client.request.is_none() {
-            // In a short run the faults end before the cell is set up. Setup must continue, because
-            // healing needs a cell.
+            // Clients send no new requests after the faults end, except for client 0's setup
+            // commands. In a short simulation the faults end before setup is complete, and recovery
+            // can be checked only on a cell that is set up.
             if calm && (number != 0 || self.setup.is_empty()) {
                 return false;
             }
@@ -147,7 +148,7 @@ impl Clients {
                     let key = IdempotencyKey::random(rng.source());
                     Some(ClientRequest::Command { key, endpoint: EndpointId::SYSTEM, body })
                 }
-                // The cell is not ready yet.
+                // Other clients wait until client 0 has finished setting up the cell.
                 Some(_) => return false,
                 None => client.owned.next_request(
                     &oracle.reference_log().fleet,
@@ -235,8 +236,8 @@ impl Clients {
         free
     }
 
-    /// Handles the response of a replica's placement worker. Returns false if the client is not
-    /// waiting for it.
+    /// Delivers a placement response from a replica to client `number`. Returns false if that
+    /// client is not waiting for a placement from that replica.
     pub fn placed(
         &mut self,
         number: usize,
@@ -330,7 +331,8 @@ impl Clients {
                 self.register.record_write(value, called, Some(now));
             }
             Err(ProposeError::Unknown) => self.register.record_write(value, called, None),
-            // The write was not applied. A read that returns its value is reported as a violation.
+            // The write was not applied, so it is left out of the register's history. A later read
+            // that returns its value is then reported as a linearizability violation.
             Ok(_)
             | Err(
                 ProposeError::Full
@@ -394,8 +396,8 @@ impl Clients {
         RequestOutcome::Done
     }
 
-    /// Checks that a read is not stale, and advances the client's watch on the replica that served
-    /// the read.
+    /// Checks that a read is not stale, and lets the client's event watch consume new events from
+    /// the replica that served the read.
     fn read(
         &mut self,
         number: usize,

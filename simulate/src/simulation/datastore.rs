@@ -15,7 +15,8 @@ use std::collections::BTreeMap;
 #[derive(Debug, Default)]
 pub struct Datastore {
     pub runs: BTreeMap<ContainerId, Run>,
-    /// Exit codes of earlier runs. Their files are kept as long as the container VM exists.
+    /// Exit codes of each container VM's earlier runs. The files of those runs stay on the
+    /// datastore as long as the container VM exists.
     pub earlier: BTreeMap<(ContainerId, Epoch), i32>,
     /// The volume disks, each with the epoch of the latest run that mounted it writable.
     disks: BTreeMap<VolumeId, Epoch>,
@@ -82,7 +83,8 @@ impl Datastore {
         }
     }
 
-    /// Returns the reason why this mount is a violation, if it is.
+    /// Returns the reason why mounting this volume would violate an invariant of the datastore, or
+    /// `None` if the mount is valid.
     fn mount_violation(&self, container: ContainerId, mount: &VolumeMount) -> Option<String> {
         let id = mount.volume;
         let mut others = self.users(id).filter(|(other, _)| *other != container);

@@ -16,7 +16,8 @@ use berth_raft::stepped::SteppedDisk;
 use std::error::Error;
 use tempfile::TempDir;
 
-/// One in this many seeds uses raft-engine, which is slightly slower.
+/// One in this many seeds stores the Raft log with raft-engine, which is slightly slower than the
+/// in-memory log.
 const RAFT_ENGINE_ONE_IN: u64 = 2;
 /// Approximate number of simulated disk operations in one log write.
 const WRITE_STEPS: u64 = 8;
@@ -33,7 +34,8 @@ pub struct Drive {
 enum Log {
     Memory(MemoryLog),
     Files {
-        /// Temporary directory for raft-engine's file names, created at the first start.
+        /// A real temporary directory with an empty placeholder for each log file, because
+        /// raft-engine lists its files there. Created at the replica's first start.
         names: Option<TempDir>,
     },
 }
@@ -57,7 +59,8 @@ impl Drive {
         };
         let directory = match names {
             Some(names) => names,
-            // raft-engine fsyncs this directory, which is free on tmpfs.
+            // Prefer a directory on tmpfs, where raft-engine's fsync of the directory costs
+            // nothing.
             None => {
                 names.insert(tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir())?)
             }
@@ -109,8 +112,8 @@ impl Drive {
         self.limit_free_space(None);
     }
 
-    /// Crashes the process, possibly in the middle of the writes in `work`. Half of the crashes are
-    /// power cuts.
+    /// Simulates a crash of the scheduler process, possibly in the middle of the disk writes that
+    /// `work` performs. Half of the crashes are power cuts.
     pub fn crash(&self, rng: &mut SimRng, work: impl FnOnce()) {
         self.disk.lose_power_after(rng.within(0..WRITE_STEPS));
         work();

@@ -26,7 +26,8 @@ pub fn false_report(host: &Host, fleet: &Fleet, rng: &mut SimRng) -> Option<Fact
         _ => {
             let vms: Vec<&ContainerVm> = fleet.containers().collect();
             let vm = *rng.pick(&vms)?;
-            // An epoch so far ahead that the VM cannot reach it while the report is in transit.
+            // Claim an epoch so far ahead that the VM cannot reach it while the report is in
+            // transit, so that the report is still false on arrival.
             let future_epoch = Epoch(vm.epoch.0 + rng.within(10..14));
             if !may_run_on(host, fleet, vm.id) && rng.permille(500) {
                 return Some(random_fact_or_discard(vm.id, vm.epoch, rng));

@@ -6,8 +6,8 @@ use super::time::{CLOCK_NEAR_MS, HOUR_MS, MILLISECOND, Micros, SECOND};
 /// An injected fault, or the end of one. Most faults expire or are ended by a later event.
 #[derive(Clone, Copy, Debug)]
 pub enum Fault {
-    /// A replica's process is killed, or its machine loses power. `written` of its pending writes
-    /// reach the disk.
+    /// A replica's process is killed, or its machine loses power. The first `written` pending log
+    /// writes still reach the disk.
     Crash {
         replica: u64,
         written: u64,
@@ -53,12 +53,13 @@ pub enum Fault {
     FreeDisk {
         replica: u64,
     },
-    /// A replica's next write fails and leaves undefined content.
+    /// A replica's next log write fails, and the data may or may not have reached the disk.
     BadWrite {
         replica: u64,
         whole: bool,
     },
-    /// A replica's clock jumps. At most one clock at a time has a large offset.
+    /// A replica's wall clock jumps. At any time, at most one replica's clock is far from the true
+    /// time.
     ClockJump {
         replica: u64,
         off_ms: i64,
@@ -71,13 +72,14 @@ pub enum Fault {
         away: u64,
         other: u64,
     },
-    /// The second phase of `UnsyncedLeader`.
+    /// The second phase of `UnsyncedLeader`: the leader loses power, and follower `other` is
+    /// isolated.
     UnsyncedLeaderCrash {
         leader: u64,
         other: u64,
     },
-    /// The leader is suspended until it has been replaced. Hosts reconnect to it just before it
-    /// resumes.
+    /// The leader's process is suspended long enough for another leader to be elected. Hosts
+    /// reconnect to the old leader just before it resumes.
     StaleLeader {
         leader: u64,
         time: Micros,
@@ -97,8 +99,9 @@ pub enum Fault {
     DiskLoss {
         replica: u64,
     },
-    /// Tests that an election cannot lose acknowledged entries. First, follower `away` is isolated.
-    /// Then `replica` restarts with an empty disk under its old ID, and the leader may lose power.
+    /// Tests that an election cannot lose acknowledged entries. First, follower `away` is isolated,
+    /// so that it misses entries. Then `replica` restarts with an empty disk under its old ID, and
+    /// the leader may lose power.
     EmptyDisk {
         replica: u64,
         away: u64,
@@ -212,8 +215,9 @@ const KINDS: [(Kind, u64); 24] = [
 #[derive(Debug)]
 pub struct Faults {
     pub count: u64,
-    /// Weights chosen for this run, so that some faults are frequent and some never occur. This
-    /// finds bugs that need several faults of one kind in a row sooner than uniform weights would.
+    /// The weight of each kind of fault, chosen at random for this simulation, so that some kinds
+    /// are frequent and some never occur. Compared with uniform weights, this is faster at finding
+    /// bugs that need several faults of one kind in a row.
     weights: [u64; KINDS.len()],
 }
 
@@ -226,7 +230,7 @@ pub struct Targets {
 impl Faults {
     pub fn new(rng: &mut SimRng) -> Self {
         let weights = KINDS.map(|(kind, weight)| match rng.within(0..4) {
-            // Crashes are never disabled, so the total weight is never zero.
+            // Crashes never get weight 0, so the sum of all fault weights is never zero.
             0 if kind != Kind::Crash => 0,
             3 => 5 * weight,
             _ => weight,
@@ -242,7 +246,7 @@ impl Faults {
             found
         });
         let kind = sampled.map_or(Kind::Crash, |((kind, _), _)| *kind);
-        // Faults on the leader have the most effect.
+        // Bias the fault's target towards the Raft leader, where a fault is most disruptive.
         let leader = targets.leader.filter(|_| rng.permille(400));
         let replica = leader.or_else(|| rng.pick(&targets.replicas).copied()).unwrap_or(1);
         let other = rng.pick(&targets.replicas).copied().unwrap_or(1);

@@ -37,19 +37,20 @@ const IMAGE: ImageId = ImageId::from_bytes([1; 32]);
 const ALONE: &str = "alone";
 /// Label of the even-numbered hosts.
 const FLASH: &str = "flash";
-/// Number of possible rules. Rule 0 exists from the start.
+/// Number of distinct placement rules that the simulation can create. Rule 0 exists from the start.
 pub const RULES: u64 = 4;
 /// Volume names. A name can be reused once its volume has been removed.
 pub const VOLUMES: [&str; 4] = ["data", "files", "cache", "queue"];
 /// Network names. Each network has addresses for five container VMs. The last is an external
 /// network.
 pub const NETWORKS: [&str; 3] = ["front", "back", UPLINK];
-/// The uplink that every host is connected to.
+/// Name of the uplink (physical network) that every host is connected to.
 const UPLINK: &str = "lan";
-/// One in this many cells starts at the first release's feature level, until an operator raises it.
+/// One in this many simulated cells starts at the feature level of berth's first release, and stays
+/// there until an operator raises the level.
 const OLD_LEVEL_ONE_IN: u64 = 4;
-/// The replica that reports its feature level. One report is enough, because all replicas have the
-/// same build.
+/// The only replica that reports to the cell which feature level it supports. One report is enough,
+/// because all simulated replicas run the same build.
 pub const REPORTING_REPLICA: u64 = 1;
 
 pub fn hosts() -> impl Iterator<Item = (HostId, HostFacts)> {
@@ -129,8 +130,8 @@ pub fn commands(seed: u64) -> Vec<CommandBody> {
         ],
     };
     let level = FeatureLevel::NEWEST;
-    // The seed's parity selects the log backend. Dividing by 2 makes the feature level independent
-    // of that choice.
+    // Choose the cell's initial feature level from `seed / 2`. The seed's parity already selects
+    // the Raft log backend, and the two choices must be independent.
     let founding = if (seed / 2).is_multiple_of(OLD_LEVEL_ONE_IN) {
         CommandBody::Bootstrap(bootstrap)
     } else {
@@ -189,8 +190,8 @@ pub fn volume(id: VolumeId, name: &str) -> CommandBody {
     }))
 }
 
-/// Returns the command that creates network `index` of [`NETWORKS`]. The ID selects the trust level
-/// and whether an external DHCP server assigns the addresses.
+/// Returns the command that creates network `index` of [`NETWORKS`]. The first two bytes of `id`
+/// choose the network's trust level and whether an external DHCP server assigns its addresses.
 pub fn network(id: NetworkId, index: usize) -> CommandBody {
     let [trust_byte, dhcp_byte, ..] = *id.as_bytes();
     let uplink = NETWORKS[index].to_owned();

@@ -24,7 +24,8 @@ const TIMEOUT_BEATS: u64 = 3;
 /// Number of recently sent node events (facts) that a host keeps for replay as false reports.
 const SENT_FACTS_MAX: usize = 32;
 
-/// A scheduled event of a run: the VM finishes booting, or exits with the code in `ends`.
+/// A scheduled event of a run: its VM finishes booting or, if `ends` is set, exits with that exit
+/// code.
 #[derive(Clone, Copy, Debug)]
 pub struct RunEvent {
     pub container: ContainerId,
@@ -52,8 +53,8 @@ pub struct Host {
     pub next_scheduler: u64,
     floor: Option<GenerationFloor>,
     generation_check: GenerationCheck,
-    /// Sequence number of the unacknowledged report that completes the roll call, in which the host
-    /// lists its running VMs.
+    /// Sequence number of the report that ends the host's list of its running VMs (its roll call
+    /// answer), until the scheduler acknowledges that report.
     roll_call_fact: Option<u64>,
     outbox: Outbox,
     assignment: Option<Assignment>,
@@ -66,7 +67,7 @@ pub struct Host {
     pub sends_false_reports: bool,
     /// Recently reported node events (facts), including those of earlier sessions.
     pub sent_facts: VecDeque<Fact>,
-    /// The previous session.
+    /// The host's previous session with a scheduler, on which a false report may still be sent.
     pub previous_session: Option<(u64, u64)>,
 }
 
@@ -199,8 +200,8 @@ impl Host {
                 self.welcomed = true;
                 self.generation_check.welcomed(cell, incarnation);
                 if self.generation_check.floor().is_none() && self.roll_call_fact.is_none() {
-                    // A node that never applied an assignment runs no VMs, so its roll call answer
-                    // is an empty list.
+                    // A node that never applied an assignment runs no VMs. It therefore answers the
+                    // roll call, the scheduler's request to list running VMs, with an empty list.
                     self.roll_call_fact = Some(self.outbox.post([Fact::RollAnswered]));
                 }
             }
@@ -209,7 +210,8 @@ impl Host {
                 self.next_scheduler = leader.unwrap_or(self.next_scheduler);
             }
             FromScheduler::Refused { .. } => self.lose_session(),
-            // Simulated nodes need no scheduler addresses and have no switch.
+            // Ignore these messages. For example, a simulated node needs no scheduler addresses,
+            // and has no virtual switch that would use the network directory.
             FromScheduler::Heard { .. }
             | FromScheduler::Schedulers(_)
             | FromScheduler::Directory(_)
@@ -252,8 +254,8 @@ impl Host {
         }
         self.floor = floor;
         if std::mem::take(&mut self.is_first_assignment) {
-            // Report ended and discarded VMs again in a new session, because a new leader may lack
-            // the reports sent to the old leader.
+            // In a new session, report exited and discarded VMs again, because a new leader may
+            // lack the reports that were sent to the old leader.
             for local in self.local.values_mut() {
                 match local {
                     LocalVm::Ended { told: reported, .. }
@@ -329,8 +331,8 @@ impl Host {
         env: &mut HostEnvironment<'_>,
         output: &mut NodeOutput,
     ) {
-        // A stale assignment may arrive for a run whose exit an earlier node process has already
-        // reported.
+        // The assignment may be stale and name a run that has already ended, as an earlier node
+        // process reported. Report the exit again instead of starting the run.
         if let Some(code) = env.datastore.earlier.get(&(container, epoch)).copied() {
             return self.ended(container, epoch, code, env.now);
         }
@@ -371,7 +373,8 @@ impl Host {
         self.outbox.post(leased);
         let boots = env.now + env.rng.within(100 * MILLISECOND..3 * SECOND + self.slow);
         output.later.push((boots, RunEvent { container, epoch, ends: None }));
-        // Some VMs run forever. None exits by itself after the faults end.
+        // Schedule a spontaneous exit for only some VMs, and for none that starts after the faults
+        // have ended.
         if !env.calm && env.rng.permille(300) {
             let ends = boots + env.rng.within(SECOND..20 * SECOND);
             output.later.push((ends, RunEvent { container, epoch, ends: Some(0) }));

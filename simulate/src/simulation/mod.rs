@@ -69,7 +69,8 @@ const HEALED_AFTER: Micros = 90 * SECOND;
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
     pub seed: u64,
-    /// Number of simulation events until the faults end. Recovery takes additional events.
+    /// Number of simulation events during which faults are injected. The recovery afterwards takes
+    /// additional events.
     pub steps: u64,
 }
 
@@ -80,7 +81,8 @@ pub struct SimulationReport {
     pub verdict: SimulationVerdict,
     pub steps: u64,
     pub faults: u64,
-    /// Hash of the final states, in hexadecimal.
+    /// Hash of the final fleet state, in hexadecimal. For a whole seed, this is the XOR of the
+    /// hashes of its three simulations.
     pub state_hash: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
@@ -151,7 +153,7 @@ fn panic_message(panic: &(dyn Any + Send)) -> &str {
 }
 
 /// Runs the fault phase and then the fault-free phase, until the cell has recovered or a check
-/// fails. Counts the steps.
+/// fails. Counts the processed simulation events in `steps`.
 fn run_until_healed(world: &mut World, until_calm: u64, steps: &mut u64) {
     while *steps < until_calm && !is_broken(world) {
         world.step();
@@ -185,8 +187,8 @@ fn is_broken(world: &World) -> bool {
     world.oracle.reference_log().violation.is_some()
 }
 
-/// Returns hosts to service after the faults, as operators would. Always sends at least one
-/// command, to detect a cell that accepts no commands.
+/// Takes a host out of maintenance after the faults end, as an operator would. Sends the command
+/// even if no host is in maintenance, to detect a cell that accepts no commands.
 fn end_maintenance(world: &mut World) {
     world.tidy_group();
     let fleet = world.oracle.reference_log().fleet.clone();

@@ -15,14 +15,15 @@ pub type ReplicaPath = (u64, u64);
 
 #[derive(Debug, Default)]
 pub struct Network {
-    /// The paths on which all packets are dropped.
+    /// The directed replica-to-replica paths on which all packets are dropped.
     pub cut: BTreeSet<ReplicaPath>,
     /// Rates of lost and of duplicated Raft messages, per thousand.
     pub lost: u32,
     pub doubled: u32,
     /// Maximum extra delay on top of the normal latency.
     pub slow: Micros,
-    /// Arrival time of the last ordered packet on each path.
+    /// For each path between replicas, the arrival time of the last packet that needs ordered
+    /// delivery. Later such packets must not overtake it.
     last: BTreeMap<ReplicaPath, Micros>,
 }
 

@@ -14,7 +14,8 @@ use berth_scheduler_core::fleet::format;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// The position of a command. Commands in one entry share its index.
+/// The position of a command in the Raft log: the entry's index, and the command's number within
+/// that entry.
 pub type CommandPosition = (u64, u32);
 
 /// One applied command.
@@ -28,7 +29,8 @@ pub struct AppliedCommand {
     pub hash: u64,
 }
 
-/// The reference log. See the module documentation.
+/// The record of each command as the first replica applied it. All other replicas are compared with
+/// this record.
 #[derive(Default)]
 pub struct ReferenceLog {
     pub commands: BTreeMap<CommandPosition, AppliedCommand>,
@@ -132,12 +134,14 @@ impl StateMachine for CheckedMachine {
 
     fn restore(&mut self, index: u64, bytes: &[u8]) -> Result<(), String> {
         self.machine.restore(index, bytes)?;
-        // The snapshot already contains every command with this index.
+        // Position the replica after the last command of entry `index`, because the snapshot
+        // already contains all of that entry's commands.
         self.at = (index, u32::MAX);
         let hash = self.machine.state_hash();
         let reference_log = self.oracle.reference_log();
-        // An entry without commands leaves the state unchanged, so compare with the last command up
-        // to this index.
+        // Compare the snapshot's hash with the reference hash after the last command at or before
+        // `index`. The entry at `index` may itself have no commands, and then leaves the state
+        // unchanged.
         let applied_command = reference_log.commands.range(..=self.at).next_back();
         let same = applied_command.is_none_or(|(_, applied_command)| applied_command.hash == hash);
         drop(reference_log);
@@ -180,8 +184,8 @@ impl ReferenceLog {
         let known = self.events.len();
         let since = self.events.last().map_or(0, |event| event.index);
         let same = self.events.iter().rev().take_while(|event| event.index == since).count();
-        // Skip the events at index `since` that were already recorded for an earlier command of the
-        // same entry.
+        // Append the fleet's new events. Several commands can share log index `since`, so skip the
+        // events at that index that an earlier command has already contributed.
         if let Ok(events) = after.events_after(since.saturating_sub(1)) {
             self.events.extend(events.skip(same).cloned());
         }

@@ -54,7 +54,8 @@ pub(super) fn in_parallel<T: Send>(
                 plant();
                 loop {
                     let seed = next.fetch_add(1, Ordering::Relaxed);
-                    // The receiver is dropped if the caller stops early.
+                    // Stop when no seeds are left, or when the send fails because the caller
+                    // stopped early and dropped the receiver.
                     if seed >= seeds.end || sender.send((seed, run(seed))).is_err() {
                         return;
                     }

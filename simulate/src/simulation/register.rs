@@ -14,8 +14,9 @@ use berth_scheduler::Fleet;
 pub const REGISTER: EndpointId = EndpointId::from_bytes([2; 16]);
 pub const REGISTER_NAME: &str = "register";
 
-/// The history of the register. Values are byte counts, and `None` represents the endpoint's
-/// initial value.
+/// The history of the register, a value that all simulated clients read and write to test
+/// linearizability. The value is an endpoint's default memory size in bytes, and `None` represents
+/// its initial setting.
 #[derive(Default)]
 pub struct Register {
     history: History<EndpointId, u64>,

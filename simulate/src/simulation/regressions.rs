@@ -9,21 +9,23 @@ fn check(seed: u64) {
     assert_eq!(report.verdict, SimulationVerdict::Pass, "{report:?}");
 }
 
-/// Replica 4 restarts from a snapshot in which it is a learner, and replica 5, which joined later, leads.
+/// In this seed, replica 4 restarts from a snapshot that lists it as a learner. The leader is
+/// replica 5, which joined the group after that snapshot.
 #[test]
 fn replica_with_stale_membership_catches_up() {
     check(279_820_944);
 }
 
-/// The keeper killed a run that overlapped with its successor before the node could, so the exit
-/// had no status.
+/// In this seed, a fenced run was still executing when its replacement started. The keeper killed
+/// the fenced run before the node could, so no exit status was recorded.
 #[test]
 fn overlap_of_fenced_run_with_its_successor_is_recorded() {
     check(771_001_770);
 }
 
-/// A learner's ID was removed and reused. The learner received a snapshot from its first
-/// membership, and then trusted a peer that had only seen its removal.
+/// In this seed, a learner was removed and added again under the same ID. It received a snapshot
+/// from before its removal, and then obeyed a removal notice from a peer that had not seen it added
+/// again.
 #[test]
 fn re_added_learner_stays_in_group() {
     check(795_573);

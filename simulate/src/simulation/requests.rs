@@ -26,14 +26,16 @@ pub enum ClientRequest {
         alone: bool,
         hold_ms: u64,
     },
-    /// A write to the shared register. It is never retried.
+    /// A write to the register, the shared value that tests linearizability. Such a write is never
+    /// retried.
     Write {
         value: u64,
     },
     Read,
 }
 
-/// The objects that a client created and that only it changes. Volumes and networks are shared.
+/// The objects that one client created and that no other client changes. Volumes and networks are
+/// not included, because all clients share them.
 #[derive(Default)]
 pub struct OwnedObjects {
     pub containers: Vec<ContainerId>,
@@ -89,8 +91,8 @@ impl OwnedObjects {
             _ => {
                 let id = ContainerId::random(rng.source());
                 let (alone, mounts) = (rng.permille(300), mounts(fleet, rng));
-                // With `--restart always`, the VM needs its volumes again on restart, when other
-                // VMs may have taken them.
+                // Give some VMs with volumes `--restart always`. That tests a restart that needs
+                // the volumes again after other VMs may have attached them.
                 let always_restarts = !mounts.is_empty() && rng.permille(300);
                 let restart =
                     if always_restarts { RestartPolicy::Always } else { RestartPolicy::No };
@@ -148,7 +150,7 @@ fn random_volume_command(fleet: &Fleet, rng: &mut SimRng) -> CommandBody {
         Some(volume) if rng.permille(500) => {
             CommandBody::RemoveVolume { id: volume.id, keep: false }
         }
-        // The fleet refuses a size below the current size.
+        // Resize to a random size. If that would shrink the volume, the fleet refuses the command.
         Some(volume) => {
             CommandBody::ResizeVolume { id: volume.id, size: Bytes::gib(rng.within(1..4)) }
         }

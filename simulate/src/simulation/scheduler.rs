@@ -39,7 +39,7 @@ pub struct Metrics {
     pub scheduler: SchedulerMetrics,
 }
 
-/// The component that waits for a command's result.
+/// The scheduler component that proposed a command and waits for its result.
 enum Purpose {
     Plan { number: u64 },
     Placement { number: u64 },
@@ -71,8 +71,8 @@ pub struct Scheduler {
     is_advancing_time: bool,
     /// Earliest time for the next no-op command that advances the cell's time.
     next_stamp_ms: u64,
-    /// Keeps a watcher registered, so that each fleet is published immediately regardless of the
-    /// real clock.
+    /// Keeps a fleet watcher registered. With a watcher, each new fleet state is published
+    /// immediately, so publication does not depend on the real clock.
     _watching: WatchGuard,
 }
 
@@ -158,8 +158,9 @@ impl Scheduler {
                 self.propose(principal, body, Urgency::Urgent, Purpose::Silence { host }, rng);
             }
             let due = fleet.next_expiry().is_some_and(|until| self.sessions.is_due(until, ms));
-            // Propose a no-op to advance the cell's time at most once per tick, because that time
-            // does not advance while it is ahead of the replicas' clocks.
+            // Propose a no-op command, whose timestamp advances the cell's time and triggers the
+            // due expiry. Do so at most once per tick: while the cell's time is ahead of the
+            // replicas' clocks, the no-op has no effect.
             if due && !self.is_advancing_time && ms >= self.next_stamp_ms {
                 self.is_advancing_time = true;
                 self.next_stamp_ms = ms + TICK_MS;

@@ -26,8 +26,8 @@ struct Session {
     reporting: bool,
 }
 
-/// A command to propose: the host, the session number, the last fact number if it carries a report,
-/// and the command.
+/// A command that a node session proposes: the host, the session number, the sequence number of the
+/// last node event (fact) if the command carries a report, and the command.
 type SessionCommand = (HostId, u64, Option<u64>, CommandBody);
 
 pub struct Sessions {
@@ -37,8 +37,8 @@ pub struct Sessions {
     sessions: BTreeMap<HostId, Session>,
     commands: Vec<SessionCommand>,
     seen: u64,
-    /// The cell's time at the newest command of this leadership, and the local time at which that
-    /// command was observed.
+    /// The timestamp of the newest command seen during this leadership, and the local time at which
+    /// it was seen. The pair is used to estimate the cell's current time.
     stamped: Option<(Timestamp, u64)>,
     next_tick: u64,
 }
@@ -166,7 +166,8 @@ impl Sessions {
     fn send_updates(&mut self, host: HostId, fleet: &Fleet, output: &mut Output) {
         let Some(session) = self.sessions.get_mut(&host).filter(|s| s.registered) else { return };
         if is_silent(fleet, host) {
-            // The host was marked unresponsive just before this contact, so it must register again.
+            // The fleet marked the host as unresponsive just before its node made contact. Drop the
+            // session, so that the node registers again.
             self.sessions.remove(&host);
             return;
         }
@@ -202,7 +203,8 @@ impl Sessions {
         }
     }
 
-    /// Returns whether the cell's time has reached `until`, extrapolated from the last timestamp.
+    /// Returns whether the cell's time has reached `until`. That time is estimated as the newest
+    /// command's timestamp plus the local time elapsed since.
     pub fn is_due(&self, until: Timestamp, ms: u64) -> bool {
         self.stamped.is_none_or(|(time, at)| until.0 <= time.0.saturating_add(ms - at))
     }
@@ -244,7 +246,8 @@ impl Sessions {
         if ms < self.next_tick {
             return Vec::new();
         }
-        // Missed ticks are skipped, not replayed.
+        // Schedule the next liveness tick from the current time, so that ticks missed during a
+        // pause are skipped instead of replayed.
         self.next_tick = ms + TICK_MS;
         let silent = self.liveness.tick();
         silent.iter().for_each(|host| drop(self.sessions.remove(host)));

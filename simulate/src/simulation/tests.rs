@@ -10,8 +10,9 @@ use std::time::Duration;
 pub(super) const STEPS: u64 = 10_000;
 /// Maximum number of seeds tried before an injected bug counts as missed.
 const SEEDS_MAX: u64 = 1_000;
-/// Bugs that take minutes to find, each with the seed that last found it, which is tried first. If
-/// a change to the simulation invalidates a seed, the search prints its replacement.
+/// Injected bugs that take minutes of searching to detect, each with the seed that last detected
+/// it. That seed is tried first. If it stops detecting the bug after a change to the simulation,
+/// the test prints a new seed to record here.
 const RARE: [(Bug, u64); 2] = [(Bug::OlderObeyed, 358), (Bug::PromiseForgotten, 31)];
 
 fn simulate(seed: u64) -> SimulationReport {
@@ -93,7 +94,8 @@ fn most_cells_bootstrap_at_newest_feature_level() {
 
 #[test]
 fn cell_setup_completes_after_very_short_fault_phase() {
-    // Seed 1 bootstraps as the first release did, and seed 2 as this build does.
+    // Seed 1 bootstraps the cell as berth's first release did, and seed 2 as the current build
+    // does.
     for seed in [1, 2] {
         let report = run(Options { seed, steps: 100 }, Trace::default()).unwrap();
         assert_eq!(report.verdict, SimulationVerdict::Pass, "{report:?}");

@@ -12,7 +12,7 @@ pub type Micros = u64;
 pub const MILLISECOND: Micros = 1_000;
 pub const SECOND: Micros = 1_000_000;
 
-/// Maximum offset at which a clock still counts as correct.
+/// A wall clock within this many milliseconds of the true time still counts as correct.
 pub const CLOCK_NEAR_MS: u64 = 20_000;
 pub const HOUR_MS: i64 = 3_600_000;
 
@@ -26,9 +26,9 @@ pub struct Clock {
     origin: Instant,
     /// Rate of the clock, in thousandths of the true rate.
     rate: u64,
-    /// Offset of the wall time, in milliseconds.
+    /// Offset of this clock's wall time from the true time, in milliseconds.
     off_ms: i64,
-    /// The last time at which the clock had a large offset.
+    /// The last time at which the clock was off by more than `CLOCK_NEAR_MS`.
     far_until: Option<Micros>,
 }
 
@@ -51,7 +51,7 @@ impl Clock {
         self.off_ms = off_ms;
     }
 
-    /// Resets the offset to zero if it is large.
+    /// Resets the clock to the true time if it is off by more than `CLOCK_NEAR_MS`.
     pub fn correct(&mut self, now: Micros) {
         if !self.is_near() {
             self.set(0, now);

@@ -28,7 +28,7 @@ pub struct Request {
     pub lives: Option<u64>,
 }
 
-/// An arrival or a departure, with the index of its request.
+/// The arrival or departure of a VM, with the index of the VM's request in the trace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
     Leaves(usize),
@@ -66,8 +66,8 @@ impl Azure {
         events
     }
 
-    /// Returns the requests among the first `count` that are still alive at the last of these
-    /// arrivals, in arrival order.
+    /// Replays the first `count` requests, and returns the requests whose VMs are still alive when
+    /// the last of them arrives, in arrival order.
     pub fn alive_after(&self, count: usize) -> Vec<Request> {
         let first = &self.requests[..count.min(self.requests.len())];
         let Some(last) = first.last() else { return Vec::new() };
@@ -100,7 +100,8 @@ impl Request {
     }
 }
 
-/// Returns the demand of a VM of exactly this size, without rounding up to a memory class.
+/// Returns the demand of a VM of exactly this size, without rounding its memory up to one of
+/// berth's standard VM memory sizes.
 pub fn demand(size: Resources) -> Demand {
     let memory = Bytes(size.memory.0.max(1));
     Demand { cpu: size.cpu, memory, machine_memory: Some(memory), ..Demand::default() }

@@ -17,8 +17,8 @@ const GZIP: [u8; 2] = [0x1f, 0x8b];
 const DELIMITERS: [u8; 3] = *b",;\t";
 /// The header must be within this many bytes of the start of the file.
 const HEAD_BYTES: u64 = 64 << 10;
-/// Maximum amount in GiB. It exceeds any real machine, and its byte count is still exact in an
-/// `f64`.
+/// Maximum size in GiB that a CSV field may hold. It exceeds any real machine, and its byte count
+/// is still exact in an `f64`.
 const GIB_MAX: f64 = 1e6;
 
 pub struct Table {
@@ -70,7 +70,8 @@ impl Table {
         let mut rows = Vec::new();
         for (number, record) in (1..).zip(reader.into_byte_records()).skip(header.row + 1) {
             let record = record.map_err(|error| csv_error(&path, &error))?;
-            // The CSV reader undercounts lines that end with CR or CRLF.
+            // Use the record number as a lower bound on the line number, because the CSV reader
+            // undercounts lines that end with CR or CRLF.
             let line = record.position().map_or(0, csv::Position::line).max(number);
             let width = width(&record);
             if width == 0 {
@@ -138,7 +139,8 @@ fn find_header(path: &Path, head: &[u8], names: &[&'static str]) -> Result<Heade
 
 impl Row<'_> {
     pub fn text(&self, column: usize) -> &str {
-        // Rows that are shorter than the header were already rejected.
+        // The field always exists, because rows with fewer fields than the header were already
+        // rejected.
         let at = self.header.columns.get(column);
         at.and_then(|at| self.record.get(at.position)).unwrap_or_default()
     }
@@ -146,7 +148,7 @@ impl Row<'_> {
     /// Parses a whole number, including spreadsheet forms such as `12.0` and `1.2E+3`.
     pub fn number<T: TryFrom<u64>>(&self, column: usize) -> Result<T, TraceError> {
         let is_whole = |number: &f64| number.fract() == 0.0 && (0.0..1e15).contains(number);
-        // Reject `12.000`, which may mean twelve thousand.
+        // Reject a value such as `12.000`, because the dot may be a thousands separator.
         let is_grouped = self.text(column).ends_with(".000");
         let decimal = || self.decimal(column).filter(|it| is_whole(it) && !is_grouped);
         let whole =

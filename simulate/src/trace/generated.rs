@@ -56,8 +56,9 @@ pub fn azure(seed: u64) -> Generated<Azure> {
     Generated { source, records: Azure { requests }, _directory: directory }
 }
 
-/// Generates hosts with unequal NUMA nodes, and requests of both NUMA widths under every kind of
-/// rule. An affinity group needs more than a rack holds, so some requests must be refused.
+/// Generates a trace in the Huawei format: hosts with unequal NUMA nodes, and requests that span
+/// one or two NUMA nodes, under every kind of rule. One affinity group needs more capacity than a
+/// rack has, so some requests must be refused.
 pub fn huawei(seed: u64) -> Generated<Huawei> {
     let mut random = StdRng::seed_from_u64(seed);
     let mut host_lines = vec!["pm_id,CPU1,RAM1,CPU2,RAM2".into()];
@@ -77,7 +78,8 @@ pub fn huawei(seed: u64) -> Generated<Huawei> {
         let (cpus, gib, numa) =
             pick(&mut random, &[(2, 6, 1), (6, 12, 1), (10, 30, 1), (24, 48, 2)]);
         let (group, domain) = (random.random_range(0..2), random.random_range(0..3));
-        // The data set writes groups and domains as floats.
+        // Write group and domain numbers as floats, such as `1.0`, as the real Huawei data set
+        // does.
         let (rule, columns) = match random.random_range(0..4) {
             0 => (Some(Grouped::Affinity { group }), format!("affinity,{group}.0,")),
             1 => (Some(Grouped::AntiAffinity { group }), format!("anti-affinity,{group}.0,")),

@@ -19,8 +19,8 @@ pub fn check(step: &Step<'_>) -> Option<String> {
             !facts.iter().any(|fact| refers_to(fact, *id, epoch) || takes_its_address(fact))
         })
     };
-    // Fast path: the reports alone usually explain every change, so the fleet need not be advanced
-    // in time.
+    // Fast path: return early if the node's reports explain every changed container VM. Only
+    // otherwise is the fleet cloned and advanced in time, to rule out changes caused by timers.
     unexplained(step.before)?;
     let id = unexplained(&aged(step))?;
     let (was, is) = (step.before.container(id), step.after.container(id));
@@ -28,7 +28,8 @@ pub fn check(step: &Step<'_>) -> Option<String> {
     Some(format!("container VM {} was changed from {was:?} to {is:?} by {facts:?}", id.short()))
 }
 
-/// Returns the previous fleet, advanced to the command's time by a no-op command.
+/// Returns the fleet from before this command, with only its time advanced to the command's
+/// timestamp by a no-op command.
 fn aged(step: &Step<'_>) -> Fleet {
     let mut fleet = Fleet::clone(step.before);
     let no_op = Command::new(
@@ -37,12 +38,14 @@ fn aged(step: &Step<'_>) -> Fleet {
         RequestId::from_bytes([0; 16]),
         CommandBody::Release { ids: Vec::new() },
     );
-    // The result is irrelevant: the command releases nothing, and the cell may not be set up yet.
+    // Ignore the no-op's result: only its timestamp matters, and it may be rejected if the cell is
+    // not set up yet.
     let _ = fleet.apply(step.after.index(), step.after.time(), no_op);
     fleet
 }
 
-/// An external DHCP server may reassign the address of a stopped container VM.
+/// Returns whether `fact` reports a DHCP lease of an address that the stopped container VM `vm`
+/// had. An external DHCP server may reassign such an address.
 fn takes_idle_address(fact: &Fact, vm: &ContainerVm) -> bool {
     let Fact::NicLeased { network, address, .. } = fact else { return false };
     let mut nics = vm.spec.network.attachments().into_iter().flat_map(|own| &own.nics);

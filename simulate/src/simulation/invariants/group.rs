@@ -36,7 +36,8 @@ impl Group {
             return None;
         }
         let known = self.groups.entry(members.at).or_insert_with(|| members.clone());
-        // Compare only the voters, because a replica may also have peers outside its group.
+        // Compare only the voter sets of the two memberships, because a replica may also know peers
+        // that are outside its Raft group.
         if (&known.voters, &known.outgoing) != (&members.voters, &members.outgoing) {
             let at = members.at;
             return Some(format!("replica {id} has another group at {at}: {members:?}, {known:?}"));

@@ -4,7 +4,8 @@ use super::Step;
 use berth_model::{Change, IdempotencyKey};
 use std::collections::BTreeMap;
 
-/// The first result recorded for each key. Keys never expire within a simulation run.
+/// The first result recorded for each idempotency key. These keys never expire within one
+/// simulation.
 pub type Memory = BTreeMap<IdempotencyKey, Change>;
 
 pub fn check(step: &Step<'_>, memory: &mut Memory) -> Option<String> {

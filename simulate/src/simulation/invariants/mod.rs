@@ -38,7 +38,7 @@ pub struct Step<'a> {
     pub events: &'a [Event],
 }
 
-/// State that the invariants keep between steps.
+/// State that the invariant checks carry over from one applied command to the next.
 #[derive(Default)]
 pub struct Memory {
     keys: keys::Memory,

@@ -9,7 +9,8 @@ use berth_scheduler::Fleet;
 use berth_scheduler_core::directory::{SentDirectory, directory_for};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// For each host, the sender's state and the directory built from the updates sent so far.
+/// For each host: the scheduler's record of the network directory that it last sent, and the
+/// directory that the host has built from the incremental updates.
 #[derive(Default)]
 pub struct Memory(BTreeMap<HostId, (Option<SentDirectory>, Directory)>);
 
@@ -22,8 +23,9 @@ fn find_duplicate(fleet: &Fleet) -> Option<String> {
     for vm in fleet.containers().filter(|vm| !is_gone(vm)) {
         let Some(attachments) = vm.spec.network.attachments() else { continue };
         for nic in &attachments.nics {
-            // A stopped container VM only requests its MAC and any address that its client
-            // specified. A VM that waits for DHCP has no address.
+            // A stopped container VM does not hold its MAC or a client-specified IP address, so
+            // those need to be unique only while the VM is up. A VM that waits for DHCP has no IP
+            // address yet.
             let is_up = vm.state.holds_volumes();
             let has_address = !nic.address.is_unspecified() && (is_up || !nic.fixed);
             let is_duplicate = has_address && !addresses.insert((nic.network, nic.address));
@@ -31,7 +33,8 @@ fn find_duplicate(fleet: &Fleet) -> Option<String> {
                 return Some(format!("{} is not the only one at {}", vm.id.short(), nic.address));
             }
         }
-        // The simulation publishes all ports on every address.
+        // The simulation publishes each port on all addresses, so protocol and port number alone
+        // must be unique.
         let holds = vm.state.holds_volumes() && !has_own_ports(fleet, &attachments.nics);
         let held = attachments.ports.iter().filter(|_| holds);
         for port in held {
@@ -43,7 +46,8 @@ fn find_duplicate(fleet: &Fleet) -> Option<String> {
     None
 }
 
-/// Returns whether the ports are on the container VM's own external address. In the simulation, the
+/// Returns whether the container VM publishes its ports on its own external address instead of on
+/// host ports. That is so if its default route is on an external network. In the simulation, the
 /// network whose name sorts first has the default route.
 fn has_own_ports(fleet: &Fleet, nics: &[Nic]) -> bool {
     let networks = nics.iter().filter_map(|nic| fleet.network(nic.network));
@@ -56,8 +60,9 @@ fn is_gone(vm: &ContainerVm) -> bool {
     matches!(vm.state, VmState::Removing { charge: None, .. })
 }
 
-/// Updates one host's directory per step, round-robin, so that some updates cover several changes.
-/// Returns an error if the result differs from the full directory.
+/// Sends an incremental network directory update to one host per applied command, round-robin, so
+/// that some updates cover several changes. Returns an error if the host's resulting directory
+/// differs from the full directory.
 fn check_directory_updates(step: &Step<'_>, memory: &mut Memory) -> Option<String> {
     let hosts = step.after.hosts();
     let turn = step.index as usize % hosts.len().max(1);

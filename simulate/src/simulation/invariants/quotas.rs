@@ -18,7 +18,8 @@ pub fn check(step: &Step<'_>) -> Option<String> {
     over.map(|endpoint| format!("endpoint {} takes more than its quota", endpoint.name))
 }
 
-/// Images and networks are counted here, independently of the fleet's code.
+/// Returns whether the command raised the endpoint's images or networks above the limits in its
+/// policy. They are counted here, independently of the fleet's code.
 fn exceeds_policy(step: &Step<'_>, Endpoint { id, policy, .. }: &Endpoint) -> bool {
     let exceeds = |limit: Option<u64>, count: fn(&Fleet, EndpointId) -> u64| {
         limit.is_some_and(|limit| count(step.after, *id) > limit.max(count(step.before, *id)))

@@ -57,8 +57,8 @@ fn is_placed(fleet: &Fleet, subject: PlacedSubject) -> bool {
     }
 }
 
-/// Returns the subjects that violate `rule`. Covers only the kinds of rules that the simulation
-/// creates.
+/// Returns the placed container VMs and reservations that violate `rule`. Covers only the kinds of
+/// rules that the simulation creates.
 fn violators<'a>(
     fleet: &'a Fleet,
     rule: &'a Rule,

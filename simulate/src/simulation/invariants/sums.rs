@@ -1,5 +1,5 @@
-//! Sums and indexes match the objects after every command. The check rebuilds all of them, which is
-//! cheap because simulated fleets are small.
+//! Invariant: after every command, the fleet's running totals and indexes match its objects. The
+//! check rebuilds all totals and indexes, which is cheap because simulated fleets are small.
 
 use super::Step;
 

@@ -7,7 +7,8 @@ use berth_model::VolumeId;
 use std::collections::BTreeMap;
 
 pub fn check(step: &Step<'_>) -> Option<String> {
-    // For each attached volume, whether the last attachment seen is writable.
+    // For each volume found attached so far in this check, whether the most recently found
+    // attachment is writable.
     let mut held: BTreeMap<VolumeId, bool> = BTreeMap::new();
     for vm in step.after.containers().filter(|vm| vm.state.holds_volumes()) {
         for (volume, writes) in vm.spec.mounted() {

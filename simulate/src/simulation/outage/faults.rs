@@ -72,8 +72,8 @@ impl Faults {
     /// Ends expired faults, and randomly injects new faults.
     pub fn update(&mut self, hosts: &[Host], fleet: &Fleet, context: &mut OutageContext) {
         self.active.retain(|(host, fault, until)| {
-            // Power-off faults last their full duration even in the fault-free phase, because the
-            // host may have been switched off on purpose.
+            // When the fault-free phase begins, all faults end early except power-off faults. Those
+            // last their full duration, because the host may have been switched off on purpose.
             let is_active = context.now < *until && (!context.is_calm || *fault == Fault::Death);
             if !is_active {
                 context.record("over", || format!("{fault:?} {host:?}"));
@@ -125,8 +125,8 @@ impl Faults {
                 }
             }
             5 => {
-                // Isolate one host while datastore faults keep every witness from reading its
-                // leases.
+                // Cut one host off from the network, and make datastore I/O fail on all hosts, so
+                // that no witness can read the isolated host's leases.
                 let hangs = context.rng.permille(500);
                 self.begin(Some(hosts[first].hardware.id), Fault::Cut, 20_000..40_000, context);
                 for host in from_first.take(hosts.len()) {
@@ -143,8 +143,8 @@ impl Faults {
         }
     }
 
-    /// Injects a random fault on a host. About a third of these faults end before or around the
-    /// time that the HA timers expire.
+    /// Injects a random fault on a host. About a third of these faults are short: they end before
+    /// or around the time at which HA would react to the fault.
     fn inject_on_host(&mut self, host: HostId, context: &mut OutageContext) {
         let ms = context.rng.within(1_000..48_000);
         let mounts = context.layout.mounts(host);

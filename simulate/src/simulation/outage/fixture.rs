@@ -136,7 +136,8 @@ pub fn policy(rng: &mut SimRng) -> AvailabilityPolicy {
     let goals = [BalancingGoal::Reservations, BalancingGoal::Use, BalancingGoal::Pack];
     let balancing = &mut policy.balancing;
     (balancing.mode, balancing.goal) = (BalancingMode::Automatic, goals[rng.within(0..3) as usize]);
-    // Use a generous move budget, so that balancing stops only when it converges.
+    // Allow many migrations per hour, so that load balancing stops because the cluster is balanced
+    // and not because it hit this limit.
     (balancing.threshold, balancing.hold_seconds, balancing.moves_per_hour) = (5, 5, 60);
     policy
 }
@@ -157,8 +158,8 @@ pub fn rules() -> [NewRule; 5] {
     ]
 }
 
-/// Returns the rule that operators add and remove during a run. Existing placements may already
-/// violate it.
+/// Returns the placement rule that operators add and remove during the simulation. VMs that are
+/// already placed may violate it when it is added.
 pub fn late_rule() -> NewRule {
     let mut new =
         rule(6, "few", Strength::Required, RuleKind::AtMost { scope: Scope::Host, count: 3 });

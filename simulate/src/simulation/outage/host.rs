@@ -35,7 +35,7 @@ pub struct Host {
     rate: u64,
 }
 
-/// The parts of a host that exist without its node and keeper.
+/// The state of a simulated host that persists while its node and keeper processes are down.
 pub struct HostHardware {
     pub id: HostId,
     pub facts: HostFacts,
@@ -53,8 +53,8 @@ pub struct HostHardware {
     cached_fences: BTreeMap<usize, Vec<Fence>>,
 }
 
-/// The result of datastore I/O, ordered from best to worst. For several datastores, the worst
-/// result applies.
+/// The result of datastore I/O, with variants ordered from best to worst. An operation on several
+/// datastores has the worst of their results.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum IoResult {
     Succeeds,
@@ -133,7 +133,7 @@ impl Host {
     fn apply_faults(&mut self, faults: &mut Faults, context: &mut OutageContext) {
         let hardware = &mut self.hardware;
         hardware.faults = faults.for_host(hardware.id);
-        // The watchdog is due if it would fire within this tick.
+        // Treat the watchdog as expired if its deadline falls within this tick.
         let is_due = self.reset_at.is_some_and(|at| at <= hardware.clock + TICK_MS);
         if hardware.has(Fault::KeeperDown) && is_due {
             context.record("watchdog", || hardware.facts.name.clone());
@@ -189,7 +189,8 @@ impl HostHardware {
         self.faults.iter().filter_map(of).max().unwrap_or(IoResult::Succeeds)
     }
 
-    /// Returns whether a fence names this run. The node checks this before it launches a VM.
+    /// Returns whether a fence record for this host lists the run, which forbids the run to
+    /// execute. The node checks this before it launches a VM.
     pub fn is_fenced(&self, run: &Run, context: &OutageContext) -> bool {
         let stored =
             run.datastores.iter().filter_map(|one| context.store.fences.get(&(self.id, *one)));

@@ -8,10 +8,11 @@ use super::super::rng::SimRng;
 use crate::cell::host_id;
 use berth_model::{ClusterId, DatastoreId, HostId};
 
-/// The number of the datastore that all hosts mount, if there is one.
+/// Number that identifies the datastore mounted by all hosts, in layouts that have such a
+/// datastore.
 pub const CELL_WIDE: usize = 0;
-/// The number of the first host's local datastore. The clusters' shared datastores have lower
-/// numbers.
+/// Number that identifies the first host's local datastore. The clusters' shared datastores have
+/// lower numbers.
 pub const FIRST_LOCAL: usize = 4;
 /// Number of hosts in a cell with several clusters.
 const HOSTS: usize = 6;

@@ -27,7 +27,7 @@ use std::sync::Arc;
 
 const MOVER_MS: Millis = 1_000;
 const USAGE_MS: Millis = 5_000;
-/// The only host that has a fence command.
+/// The only host that has a fence command, which the leader runs to power the host off.
 const FENCE_COMMAND_HOST: &str = "host-1";
 
 pub struct Leader {
@@ -39,12 +39,15 @@ pub struct Leader {
     /// Each host's session number, and whether its `HostSeen` command is committed.
     sessions: BTreeMap<HostId, (u64, bool)>,
     log: Queue<(CommandBody, Waiter)>,
-    /// Whether a plan is waiting in the log, and the number of move proposals that are waiting.
+    /// Whether a placement plan is proposed but not yet committed, and the number of migration
+    /// proposals in that state.
     in_flight: (bool, usize),
-    /// Fleet index up to which changed hosts have been added to `stale`.
+    /// The log index up to which the fleet was scanned for hosts that need a new assignment. Those
+    /// hosts are added to `stale`.
     seen: u64,
     stale: BTreeSet<HostId>,
-    /// Running fence commands, each as its end time and incident number.
+    /// The fence commands (host power-offs) in progress, each as its finish time and the number of
+    /// its HA incident.
     fence_commands: Vec<(Millis, u64)>,
 }
 
@@ -84,8 +87,8 @@ impl Leader {
         }
     }
 
-    /// Simulates the leader's failure. A random prefix of its log is committed, and no proposer
-    /// gets a response.
+    /// Simulates the leader's failure. A random prefix of its uncommitted commands is still
+    /// committed, and no proposer gets a response.
     pub fn fail(
         mut self,
         committed: &mut CommittedState,
@@ -211,8 +214,8 @@ impl Leader {
         self.stale.extend(self.detector.take_changed_witnesses());
     }
 
-    /// Finishes a due fence command, which either fails or resets its host, whatever the host's
-    /// current state.
+    /// Completes a fence command whose finish time has come. The command either fails or
+    /// power-cycles its host, even if the host has recovered meanwhile.
     fn switch_off(&mut self, fleet: &Fleet, faults: &mut Faults, context: &mut OutageContext) {
         let now = context.now;
         let Some((_, incident)) = self.fence_commands.pop_if(|(due, _)| *due <= now) else {
@@ -222,8 +225,8 @@ impl Leader {
             && !context.fault_chance(200)
         {
             faults.begin(Some(host), Fault::Death, BOOT_MS, context);
-            // The host loses power in the next tick, and the fence command must not report success
-            // before that.
+            // Declare the host dead one tick from now, because the power-off takes effect only in
+            // the next tick.
             let declare = CommandBody::DeclareDead { incident, proof: Proof::Command };
             self.log.send_at(now + TICK_MS, (declare, Waiter::Ignored));
         }

@@ -12,7 +12,8 @@ use berth_node::vm::migration::state_machine::{
 use berth_node::vm::migration::{MigrationDecision, MigrationResult, MigrationRole, MigrationSide};
 use berth_node_base::clock::Millis;
 
-/// A side aborts the migration if it receives nothing from the other side for this long.
+/// The source or target node aborts a live migration if it receives nothing from the other node for
+/// this long.
 const PEER_TIMEOUT_MS: Millis = 10_000;
 
 /// One side of a simulated live migration.
@@ -26,7 +27,7 @@ pub struct SimulatedMigration {
     is_adopted: bool,
 }
 
-/// The link between the two nodes.
+/// The simulated connection between the source and target nodes of a live migration.
 #[derive(Default)]
 pub struct SimulatedMigrationLink {
     /// The times at which the source and the target last sent a message.
@@ -34,13 +35,14 @@ pub struct SimulatedMigrationLink {
     last_message: LastMessage,
 }
 
-/// The last message on the link.
+/// The last message sent between the source and target nodes of a live migration.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum LastMessage {
     #[default]
     Nothing,
     Offer,
-    /// The target has created its VM, and memory is copied until this time.
+    /// The target node has created the receiving VM. The value is the time at which the memory copy
+    /// will finish.
     Ready(Millis),
     CopyComplete,
     Resumed,
@@ -60,7 +62,8 @@ impl SimulatedMigration {
         )
     }
 
-    /// Returns whether this node is the source and controls the VM, so that it can kill it.
+    /// Returns whether this node is the migration's source and still controls the VM, so that the
+    /// node can kill the VM.
     pub fn is_sending(&self) -> bool {
         self.role.side == MigrationSide::Source && !self.is_adopted
     }
@@ -112,8 +115,8 @@ impl SimulatedMigration {
             }
             MigrationAction::Propose(decision) => {
                 let decided = *context.store.decisions.entry(number).or_insert(decision);
-                // Simulate a lost response: the decision on which host owns the VM was written, but
-                // this node does not learn the result.
+                // Simulate a lost write response: the datastore has recorded which host owns the VM
+                // after the migration, but this node does not learn the result.
                 if context.fault_chance(100) {
                     MigrationInput::Undecided
                 } else {

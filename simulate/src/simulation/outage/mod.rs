@@ -47,7 +47,8 @@ use world::OutageWorld;
 
 /// The dispatcher's tick interval.
 const TICK_MS: Millis = 250;
-/// Number of simulation steps that one tick counts as, since a tick covers many events.
+/// Number of steps of the simulation's step budget that one tick uses up, since a tick covers many
+/// events.
 const STEPS_PER_TICK: u64 = 12;
 
 /// A bug injected into the simulated components, to test that an invariant detects it.
@@ -60,13 +61,15 @@ pub enum Flaw {
     /// A migration target resumes the VM without first recording on the datastore that it owns the
     /// VM.
     TargetRunsUndecided,
-    /// Neither the node nor the keeper stops an at-least-one run that the fleet has declared lost.
+    /// Neither the node nor the keeper stops a run with the `at-least-one` HA guarantee after the
+    /// fleet has declared that run lost.
     StrayIsSpared,
     /// The placement rules are never created in the cell.
     RulesUntold,
     /// The migration planner (mover) plans nothing, so only operator-requested migrations happen.
     MoverSleeps,
-    /// The leader releases the HA circuit breaker whenever it engages.
+    /// The leader immediately releases the HA circuit breaker, which should suspend failovers when
+    /// many hosts fail at once.
     BrakeSlips,
     /// A node reports a run that it lost in a reboot as an ordinary exit.
     RebootUnreported,

@@ -28,7 +28,8 @@ use std::collections::BTreeMap;
 
 /// The node drops its session if the leader is silent for this long.
 const SESSION_TIMEOUT_MS: Millis = 5_000;
-/// Time without a leader after which the node determines whether it is partitioned or isolated.
+/// After this long without a leader, the node checks whether it still reaches other hosts
+/// (partitioned) or none (isolated).
 const CONNECTIVITY_CHECK_MS: Millis = 2_000;
 /// Interval at which the node polls the keeper's stop requests.
 const KEEPER_MS: Millis = 500;
@@ -51,7 +52,8 @@ pub struct Node {
     ends: BTreeMap<ContainerId, Fact>,
     outcomes: BTreeMap<ContainerId, Fact>,
     pub actors: BTreeMap<ContainerId, Actor>,
-    /// Pending tasks, each waiting for the datastore with the given number.
+    /// Tasks that wait for I/O on a datastore, each with that datastore's number and the container
+    /// VM concerned.
     tasks: Vec<(usize, ContainerId, NodeTask)>,
     /// Whether the node's state has changed since it was last compared with the assignment.
     is_unsettled: bool,
@@ -100,8 +102,8 @@ impl Node {
         context: &mut OutageContext,
     ) {
         let is_online = !hardware.has(Fault::Cut) && !hardware.has(Fault::Partition);
-        // After a stall, the node reads its queued messages before it detects that the session has
-        // ended.
+        // Receive queued messages first: after a host stall, the node reads messages from the
+        // leader before it detects that the session has ended.
         while is_online
             && let Some(message) = self.link.as_mut().and_then(|link| link.down.take(context.now))
         {
@@ -157,7 +159,8 @@ impl Node {
             }
             (Some(link), None) => now - link.last_contact > SESSION_TIMEOUT_MS,
             (None, Some(leader)) => {
-                // Skip some ticks, to model the pause between connection attempts.
+                // Try to reconnect to the leader only in some ticks, to model the pause between
+                // connection attempts.
                 self.link =
                     (!context.fault_chance(500)).then(|| leader.open_session(hardware, context));
                 false
@@ -220,7 +223,7 @@ impl Node {
         }
     }
 
-    /// Advances the run actors and the pending tasks.
+    /// Runs one tick of each run's actor, and retries the tasks that wait for datastore I/O.
     fn work(&mut self, hardware: &mut HostHardware, context: &mut OutageContext) {
         for stop in hardware.stops.iter().filter(|_| context.now.is_multiple_of(KEEPER_MS)) {
             let RunId { container, epoch } = RunId::of(stop);

@@ -86,7 +86,8 @@ impl Operator {
     }
 }
 
-/// Creates objects for the first tenant, and sends all other commands as the cell's operator.
+/// Pairs a command with the endpoint that sends it: the first tenant for commands that create its
+/// objects or remove its rules, and the cell's operator for all others.
 pub fn request(body: CommandBody) -> Request {
     let is_tenants = matches!(
         body,
@@ -107,8 +108,8 @@ fn supply(fleet: &Fleet, context: &mut OutageContext) -> Vec<CommandBody> {
             return Some(CommandBody::CreateContainer(Box::new(new)));
         };
         let is_down = matches!(vm.state, VmState::Exited { .. }) && vm.restarts.due.is_none();
-        // Restart exited VMs only rarely, so that a VM that the cell wrongly left down is detected
-        // in the fault-free phase.
+        // Let clients restart exited VMs only rarely. Frequent manual restarts would hide a VM that
+        // the cell wrongly left down, which the fault-free phase should detect.
         let is_shared = vm.labels().contains_key(fixture::SHARES);
         let is_new = vm.state == VmState::Created && (!is_shared || context.fault_chance(300));
         (is_new || is_down && context.fault_chance(30))

@@ -34,7 +34,7 @@ pub struct Run {
     /// Whether the keeper has paused the VM.
     pub is_frozen: bool,
     pub started_at: Option<Timestamp>,
-    /// The run's role in its last migration.
+    /// Whether this host was the source or the target in the run's last migration.
     pub role: Option<MigrationRole>,
 }
 
@@ -48,7 +48,8 @@ pub enum Machine {
 
 pub struct Actor {
     pub epoch: Epoch,
-    /// The run's role in the migration that the assignment orders.
+    /// This host's role, source or target, in the migration that the leader's assignment requests
+    /// for the run.
     pub ordered_role: Option<MigrationRole>,
     pub is_stopped: bool,
     pub is_killed: bool,
@@ -69,7 +70,8 @@ enum Phase {
 pub enum Ended {
     /// The node reports the exit to the leader.
     Reported,
-    /// No exit is reported: the run never started, or belongs to another host.
+    /// No exit is reported to the leader: the run never started, or is owned by another host after
+    /// a migration.
     Unreported,
 }
 
@@ -139,8 +141,8 @@ impl Actor {
         }
     }
 
-    /// Creates the actor of a run that an earlier node process left behind. The actor first
-    /// determines the outcome of the run's last migration again.
+    /// Creates the actor for a run that an earlier node process left behind. If the run took part
+    /// in a migration, the actor first determines which host owns the run.
     pub fn adopting(run: &Run, context: &OutageContext) -> Actor {
         let adopted_phase =
             |role| Phase::Moving(Box::new(SimulatedMigration::adopt(role, context)));
@@ -159,8 +161,8 @@ impl Actor {
         }
     }
 
-    /// Returns whether the actor can kill its VM now. For an adopted run, it cannot until the last
-    /// migration is resolved.
+    /// Returns whether the actor can kill its VM at this moment. After a node restart, it cannot
+    /// until it has determined which host owns the run after its last migration.
     pub fn controls_vm(&self) -> bool {
         !matches!(&self.phase, Phase::Moving(migration) if !migration.is_sending())
     }
@@ -223,8 +225,8 @@ impl Actor {
                 let outcome = migration.turn(run, should_continue, hardware, context)?;
                 let keeps = migration.role.side.keeps(outcome.decision);
                 facts.push(outcome.fact(run.id.container, number, MigrationCost::default()));
-                // A migration target that rebooted after it became the run's owner has no VM for
-                // the run.
+                // If this host was the migration's target and rebooted after it became the run's
+                // owner, the VM is gone, so treat the run as lost with the host.
                 if migration.role.side == MigrationSide::Target && run.role.is_none() {
                     self.mark_lost_with_host(context);
                 }

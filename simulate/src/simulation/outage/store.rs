@@ -13,8 +13,8 @@ use berth_node::witness::judge::LeaseReading;
 use berth_node_base::clock::Millis;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Possible times for which the server retains the lock of an unreachable host. The seed selects
-/// the time.
+/// Possible durations for which the storage server keeps a disk lock held by an unreachable host.
+/// The seed selects one duration.
 const RETENTIONS: [Millis; 3] = [0, 90_000, Millis::MAX];
 
 #[derive(Default)]
@@ -58,8 +58,8 @@ impl Store {
         self.locks.insert(container, Lock { host, datastore, refreshed_at: now });
     }
 
-    /// Refreshes a host's locks on a datastore, and releases the locks for which `needs` returns
-    /// false.
+    /// Refreshes a host's disk locks on a datastore, and releases the lock of each container VM for
+    /// which `needs` returns false.
     pub fn refresh_locks(
         &mut self,
         (host, datastore): (HostId, usize),

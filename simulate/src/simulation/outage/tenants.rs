@@ -58,8 +58,8 @@ pub fn turn(fleet: &Fleet, context: &mut OutageContext) -> Vec<Request> {
     requests
 }
 
-/// Relocates disks at the same points as the API: before a VM's first start, and after that start
-/// is refused.
+/// Returns the commands that relocate VMs' disks to other datastores, at the same points as the
+/// real API: before a VM's first start, and after the planner finds no host for that start.
 fn relocations(fleet: &Fleet) -> impl Iterator<Item = Request> {
     fleet.containers().filter_map(|vm| {
         let was_refused = matches!(vm.state, VmState::Waiting { refused: Some(_), .. });
@@ -76,8 +76,8 @@ fn supply(fleet: &Fleet, context: &mut OutageContext) -> Vec<Request> {
         let name = fixture::name(number);
         if let Some(vm) = fleet.containers_of(SECOND_TENANT).find(|vm| vm.name == name) {
             if vm.state == VmState::Created {
-                // Delay the start, so that the VM's cluster may fail or be drained first and force
-                // a relocation.
+                // Delay the VM's first start, so that its cluster may fail or be drained in the
+                // meantime, which forces its disks to be relocated.
                 return rng.permille(250).then_some(CommandBody::StartContainer { id: vm.id });
             }
             // Remove the VM occasionally, so that its replacement is subject to the current quota
@@ -137,7 +137,8 @@ pub fn set_policy(endpoint: EndpointId, layout: &Layout, rng: &mut SimRng) -> Co
     CommandBody::SetEndpointPolicy { endpoint, policy: Box::new(policy), image_store: None }
 }
 
-/// Limits one resource to about its current usage, or removes the limit.
+/// Returns a command that sets the endpoint's quota for one resource to about its current usage, or
+/// removes the quota.
 fn set_quota(fleet: &Fleet, id: EndpointId, rng: &mut SimRng) -> CommandBody {
     let (used, mut quota) = (fleet.usage(id), Quota::default());
     let less = rng.within(0..2);

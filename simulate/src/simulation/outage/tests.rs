@@ -29,8 +29,8 @@ fn simulated_cells_pass_every_outage() {
         "{}\nits trace: cargo run -p berth-simulate --example seed -- SEED {STEPS} > trace",
         failed.join("\n")
     );
-    // Each of these events occurs several times in most runs, so the check also passes with other
-    // seeds.
+    // The kinds of trace event that the simulations must have produced. Each occurs several times
+    // in most simulations, so this coverage check does not depend on the chosen seeds.
     let wanted = "dead isolated partitioned frozen thawed fenced lease-ended obeyed locked brake \
                   datastore-lost live cold stayed drain balance lost-in-reboot \
                   relocated pinned local-delta cluster-limit failover-limit cross-cluster-failover \

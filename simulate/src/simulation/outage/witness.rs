@@ -10,7 +10,8 @@ use berth_model::availability::witness::{LeaseObservation, LeaseStatus, WatchedL
 use berth_node::witness::judge::LeaseJudge;
 use berth_node_base::clock::Millis;
 
-/// Interval at which unchanged observations are sent again.
+/// Interval at which the witness resends its lease observations to the leader, even if they are
+/// unchanged.
 const RESEND_MS: Millis = 900;
 
 #[derive(Default)]
@@ -28,7 +29,8 @@ struct TrackedLease {
 }
 
 impl Witness {
-    /// Sets the watched leases. The history of a lease is kept for as long as it stays watched.
+    /// Sets the leases that this witness watches. Earlier readings of a lease are kept for as long
+    /// as the lease stays watched.
     pub fn set_watched(&mut self, all: Vec<WatchedLease>) {
         let mut before = std::mem::take(&mut self.leases);
         for watched in all {

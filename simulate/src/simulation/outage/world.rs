@@ -24,11 +24,11 @@ use berth_scheduler::Fleet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// The cell must recover fully within this time after the faults end. A restart or a failed
-/// migration waits at most ten minutes.
+/// The cell must recover fully within this time after the faults end. It exceeds ten minutes, the
+/// longest back-off before a VM restart or the retry of a failed migration.
 const HEALED_AFTER_MS: Millis = 900_000;
-/// The cell must stay healed for this long, which exceeds the balancer's longest pause and its hold
-/// time.
+/// The cell must stay recovered for this long. It exceeds the load balancer's longest pause, and
+/// the time for which an imbalance must persist before the balancer acts.
 const QUIET_MS: Millis = 40_000;
 const CHECK_INTERVAL_MS: Millis = 4_000;
 
@@ -45,7 +45,7 @@ pub struct OutageWorld {
 
 /// The context that all components of the outage simulation share.
 pub struct OutageContext {
-    /// The true time, which is also the cell's time.
+    /// The true simulated time, free of any host's clock drift. Commands are timestamped with it.
     pub now: Millis,
     pub rng: SimRng,
     pub flaw: Option<Flaw>,
@@ -163,7 +163,8 @@ impl OutageWorld {
             host.turn(faults, reached, &committed.fleet, context);
         }
         if let Some(leader) = leader.as_mut().filter(|_| !leader_faults.is_stalled) {
-            // A VM's disks must be relocated before the command that starts the VM.
+            // Collect the tenants' requests before the operator's, so that a VM's disks are
+            // relocated before the command that starts the VM.
             let requests = tenants::turn(&committed.fleet, context);
             let bodies = operator.turn(hosts, &committed.fleet, faults, context);
             for request in requests.into_iter().chain(bodies.into_iter().map(operator::request)) {

@@ -23,9 +23,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 const TICK_MS: u64 = 1000;
-/// The pauses after which an idle cell is given another tick. They outlast the mover's cooldowns,
-/// the balancer's hold time, the wait for a restart's dependencies, and the back-off after a failed
-/// migration.
+/// Successive time jumps applied to an idle cell, each followed by a tick, before the cell counts
+/// as settled. They outlast every timer that could cause more work: the migration planner's
+/// cooldowns, the balancer's hold time, the wait for a restart's dependencies, and the back-off
+/// after a failed migration.
 const PAUSES_MS: [u64; 3] = [40_000, 40_000, 700_000];
 /// Maximum number of non-idle ticks that a cell may take to reach a steady state.
 const BUSY_TICKS_MAX: u32 = 250;
@@ -35,15 +36,16 @@ pub struct Cell {
     pub now: u64,
     pub rng: SimRng,
     pub features: Features,
-    /// The `Feature` flags that record an earlier event in this run, such as an added host.
+    /// The `Feature` flags that describe events which have already happened in this simulation,
+    /// such as the addition of a host.
     pub history: Features,
     /// Whether reports and plans may be late, and migrations may fail.
     pub has_faults: bool,
     pub outages: Outages,
     /// The container VMs that a client has started and not stopped.
     pub should_run: BTreeSet<ContainerId>,
-    /// Stops the leader from starting migrations while an operator applies its recommendations
-    /// manually.
+    /// Stops the leader from starting migrations on its own, while an operator applies the leader's
+    /// balancing recommendations manually.
     pub is_mover_paused: bool,
     planner: Planner,
     mover: Mover,
@@ -157,15 +159,16 @@ impl Cell {
             } else if let Some(pause) = PAUSES_MS.get(idle) {
                 (self.now, idle) = (self.now + pause, idle + 1);
             } else {
-                // Advance the fleet's time with a no-op command, because predictions start from
-                // that time.
+                // Advance the fleet's time to the present with a no-op command, because the
+                // predictions that are tested next (such as `what-if`) start from the fleet's time.
                 return self.apply(CommandBody::Release { ids: Vec::new() }).map(drop);
             }
         }
         Err(format!("progress: the cell is still busy after {BUSY_TICKS_MAX} ticks"))
     }
 
-    /// Applies any due expirations, so that the next plan is made on the current fleet.
+    /// Proposes a no-op command if a timer in the fleet has expired, so that the expiry takes
+    /// effect before the planner's next plan.
     pub fn expire(&mut self) -> Result<(), Violation> {
         if self.fleet.next_expiry().is_some_and(|due| due.0 <= self.now) {
             drop(self.apply(CommandBody::Release { ids: Vec::new() })?);
@@ -173,8 +176,8 @@ impl Cell {
         Ok(())
     }
 
-    /// Runs the planner once. During the fault phase, the commit may be delayed until after the
-    /// next plan.
+    /// Runs the planner once. During the fault phase, the plan's commit may be delayed until after
+    /// the next plan is made.
     pub fn plan(&mut self) -> Result<(), Violation> {
         if self.fleet.unplaced_count() > 0 {
             let plan = self.planner.plan(&self.fleet, self.now);
@@ -232,7 +235,8 @@ impl Cell {
         Ok(())
     }
 
-    /// Records coverage for the features of a container VM, if it is on a host.
+    /// Records in the coverage report which placement features apply to this container VM during
+    /// `occasion`. Does nothing unless the VM is on a host.
     pub fn record_coverage(&self, occasion: Occasion, id: ContainerId) {
         let Some(vm) = self.fleet.container(id) else { return };
         if let Some(host) = vm.state.charged().and_then(|(host, _)| self.fleet.host(host)) {
@@ -244,7 +248,8 @@ impl Cell {
         self.fleet.placed_on(host).for_each(|vm| self.record_coverage(occasion, vm.id));
     }
 
-    /// Counts, for the coverage report, that a check ran to a pass or fail result.
+    /// Records in the coverage report that the named check was evaluated, whether it passed or
+    /// failed.
     pub fn count(&self, check: &'static str) {
         *self.log.borrow_mut().1.checks.entry(check).or_default() += 1;
     }

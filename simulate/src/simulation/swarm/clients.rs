@@ -30,8 +30,8 @@ pub fn create(cell: &mut Cell, owner: EndpointId, new: NewContainer) -> Result<b
     Ok(cell.fleet.container(id).is_some_and(|vm| vm.datastore.is_some()))
 }
 
-/// Starts a container VM, relocating its disks before the start and after each refusal. A VM that
-/// is still refused at the end keeps waiting.
+/// Starts a container VM. As in the real API, its disks may be relocated before the start and each
+/// time the planner finds no host. A VM that still has no host at the end keeps waiting.
 pub fn start(cell: &mut Cell, id: ContainerId) -> Result<(), Violation> {
     relocate(cell, id, false)?;
     if cell.apply(CommandBody::StartContainer { id })?.is_err() {
@@ -54,7 +54,8 @@ fn relocate(cell: &mut Cell, id: ContainerId, was_refused: bool) -> Result<bool,
     }
 }
 
-/// Waits for the planner's decision, and returns whether it refused the container VM.
+/// Waits for the planner's decision on the container VM. Returns true if the planner found no
+/// placement for it.
 fn await_decision(cell: &mut Cell, id: ContainerId) -> Result<bool, Violation> {
     for _ in 0..PLANS_MAX {
         match cell.fleet.container(id).map(|vm| &vm.state) {

@@ -18,11 +18,12 @@ pub(super) enum Occasion {
 const OCCASIONS: [Occasion; 3] = [Occasion::Failover, Occasion::Drain, Occasion::Migration];
 const FEATURES: usize = Feature::ALL.len();
 
-/// The counts of one or more runs.
+/// Coverage counts of one or more swarm simulations: the feature pairs exercised and the checks
+/// evaluated.
 #[derive(Clone, Debug)]
 pub struct Coverage {
     meetings: Vec<u64>,
-    /// Number of times that each check ran to a pass or fail result.
+    /// Number of times that each property check was evaluated, whether it passed or failed.
     pub checks: BTreeMap<&'static str, u64>,
 }
 
@@ -46,7 +47,8 @@ impl Coverage {
         let mut all = Vec::new();
         for occasion in OCCASIONS {
             for (one, other) in pairs(Feature::ALL.iter().copied()) {
-                // Two admission modes cannot occur together, because a cluster has only one.
+                // Skip a pair of two admission control modes. It can never occur, because a cluster
+                // has only one mode.
                 if ![one, other].iter().all(|it| Feature::ADMISSION_MODES.contains(it)) {
                     let count = self.meetings[position(occasion, one, other)];
                     all.push((count, format!("{one:?} and {other:?} in a {occasion:?}")));

@@ -44,8 +44,8 @@ impl Feature {
 pub struct Features(u64);
 
 impl Features {
-    /// Returns a random set. The density is random too, so seeds differ in their number of
-    /// features.
+    /// Returns a random set of features. The probability of including each feature is itself
+    /// random, so some seeds enable few features and others many.
     pub fn random(rng: &mut SimRng) -> Features {
         let (mut features, permille) = (Features::default(), rng.within(250..900) as u32);
         for feature in Feature::ALL {

@@ -39,7 +39,7 @@ use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 const ROUNDS: u64 = 3;
-/// One tick counts as this many of [`Options::steps`].
+/// One tick of the swarm simulation uses up this many steps of the [`Options::steps`] budget.
 const STEPS_PER_TICK: u64 = 200;
 
 /// The description of a violated property.

@@ -17,7 +17,7 @@ use std::sync::Arc;
 /// An unused file server is stopped once the cell has been quiet for this long.
 const SERVER_IDLE_MS: u64 = 5000;
 
-/// The true state of the hosts, which reaches the fleet with a delay.
+/// The actual failure state of the hosts, which the fleet learns only after a delay.
 #[derive(Clone, Default)]
 pub struct Outages {
     pub dead_hosts: BTreeSet<HostId>,
@@ -92,8 +92,9 @@ fn facts_of(cell: &mut Cell, host: HostId) -> Vec<Fact> {
     let fleet = Arc::clone(&cell.fleet);
     let mut facts: Vec<Fact> =
         fleet.containers_on(host).filter_map(|vm| fact_of(cell, host, vm)).collect();
-    // The assignment has only one order per container VM, so an old delta disk is not discarded
-    // while the VM runs on this host.
+    // Report leftover delta disks as discarded, unless their container VM runs on this host. An
+    // assignment has only one instruction per VM, so it cannot both run the VM and discard the VM's
+    // old disk.
     let orphaned_disks = fleet.leftovers_on(host).filter(|(id, _)| cell.host_of(*id) != Some(host));
     facts.extend(orphaned_disks.map(|(container, _)| Fact::Discarded { container }));
     for open in fleet.migrations_to(host).filter(|it| cell.outages.dead_hosts.contains(&it.from)) {
@@ -140,8 +141,9 @@ fn run_controllers(cell: &mut Cell) -> Result<(), Violation> {
     for volume in fleet.shared_volumes() {
         let reconcile = CommandBody::ReconcileFileServer { volume };
         let is_due = match fleet.file_server_step(volume, Timestamp(cell.now)) {
-            // The real controller retries a rejected creation forever, which would keep the cell
-            // from settling.
+            // Start a file server only if it already exists or fits the quota. The real controller
+            // retries a rejected creation forever, which would keep the simulated cell from
+            // reaching a steady state.
             Some(FileServerStep::Start) => {
                 fleet.file_server(volume).is_some() || has_quota_for_server(cell, volume)
             }

@@ -50,7 +50,8 @@ const ACTIONS: &[(Action, u64, Option<Feature>)] = &[
 #[derive(Default)]
 pub struct Operator {
     pub faults: u64,
-    /// The container VMs created on reservations before the upgrade, which are therefore pinned.
+    /// The container VMs that were created from reservations at the older feature level, where that
+    /// pins a VM to its reservation's host.
     pinned_by_reservation: Vec<ContainerId>,
 }
 
@@ -94,7 +95,8 @@ impl Operator {
         cell.pick(weighted).map_or(Ok(()), |action| action(self, cell))
     }
 
-    /// Upgrades the cell and allows failovers. Some hosts stay dead, and some drains stay active.
+    /// Ends the fault phase: raises the cell's feature level and enables failover. Some hosts stay
+    /// dead, and some drains stay active.
     pub fn end_faults(&mut self, cell: &mut Cell) -> Result<(), Violation> {
         self.upgrade(cell)?;
         for host in cell.outages.dead_hosts.clone() {
@@ -246,7 +248,7 @@ impl Operator {
         Ok(())
     }
 
-    /// Limits one resource to about its current usage.
+    /// Sets a tenant's quota for one resource to about its current usage.
     fn set_quota(&mut self, cell: &mut Cell) -> Result<(), Violation> {
         let id = workload::tenant(cell);
         let (used, mut quota) = (cell.fleet.usage(id), Quota::default());

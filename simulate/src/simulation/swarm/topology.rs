@@ -95,7 +95,7 @@ fn host_facts(cell: &mut Cell, name: &str) -> HostFacts {
     facts
 }
 
-/// Gives each tenant its image and a volume store on a new datastore.
+/// On a newly added datastore, creates a container image and a volume store for each tenant.
 fn provision(cell: &mut Cell, datastore: DatastoreId, name: &str) -> Result<(), Violation> {
     for endpoint in TENANTS {
         cell.require(endpoint, CommandBody::RecordImage(Box::new(synthetic::image(datastore))))?;

@@ -192,7 +192,7 @@ pub fn rule(cell: &mut Cell) -> Option<NewRule> {
 
 fn selector(cell: &mut Cell) -> Selector {
     let terms = match cell.rng.within(0..10) as usize {
-        // The empty selector also matches file servers.
+        // An empty selector matches every container VM, including file servers.
         0 => Vec::new(),
         1 => vec![Term::Exists("app".to_owned())],
         choice => {

@@ -32,7 +32,8 @@ struct Task {
     change: MembershipChange,
     /// The outstanding request: the replica that received it, its pending result, and its deadline.
     request: Option<(ReplicaId, PendingChange, Micros)>,
-    /// Whether the group has accepted the change, or may have.
+    /// Whether the Raft group has accepted the membership change, or may have done so without the
+    /// response arriving.
     may_have_started: bool,
 }
 
@@ -83,15 +84,16 @@ impl World {
         }
     }
 
-    /// Restarts a replica with an empty disk under its old ID, if the group can tolerate that.
-    /// docs/replicas.md warns against this mistake.
+    /// Restarts a replica with an empty disk under its old ID, unless the group could not survive
+    /// that. This simulates an operator mistake that docs/replicas.md warns against.
     pub fn empty_disk(&mut self, replica: ReplicaId) {
         let members = self.newest_members();
-        // An initial member is configured with only the other initial members, so it needs one of
-        // them to learn about members that joined later.
+        // Do not wipe the last initial member that is still a voter. Its configuration lists only
+        // the initial members, so with an empty disk it could not learn about members that joined
+        // later.
         let is_alone = replica <= FOUNDERS && members.voters.range(..=FOUNDERS).count() < 2;
-        // Two initial members with empty disks would bootstrap a new cell together, even if one of
-        // them was removed from this cell.
+        // Do not give a second initial member an empty disk. The two would bootstrap a new cell
+        // together, even if one of them was removed from this cell.
         let is_removed_empty = |id| !members.voters.contains(&id) && self.is_emptied(id);
         let would_bootstrap = replica <= FOUNDERS && (1..=FOUNDERS).any(is_removed_empty);
         if is_alone || would_bootstrap || !self.can_lose_disk(replica, &members) {
@@ -113,8 +115,8 @@ impl World {
         self.slots.get(&replica).is_some_and(|slot| slot.emptied)
     }
 
-    /// Handles a replica that exited because it detected the loss of its log. It is sometimes
-    /// restarted before an operator replaces it.
+    /// Handles a replica that exited because it detected the loss of its Raft log. The replica is
+    /// sometimes restarted before an operator replaces it.
     pub(super) fn on_lost_log(&mut self, replica: ReplicaId) {
         if !self.calm && self.rng.permille(500) {
             self.crash(replica, 0);
@@ -133,17 +135,19 @@ impl World {
         self.tidy_group();
     }
 
-    /// Returns whether the other voters' disks are enough for the group to continue.
+    /// Returns whether the Raft group would keep a working quorum if this replica lost its disk.
     fn can_lose_disk(&self, replica: ReplicaId, members: &Members) -> bool {
         let others = members.voters.iter().filter(|id| **id != replica).count();
         let is_spare = others > members.voters.len() / 2 && members.voters.contains(&replica);
         self.operators.task.is_none() && is_spare && self.can_spare(replica, members)
     }
 
-    /// Returns whether all other voters are running and have the current membership. A replica that
-    /// missed membership changes accepts only the peers that it remembers, so operators check this
-    /// before removing another replica. A replica does not count if it has applied nothing yet, or
-    /// if its disk was wiped and it has not caught up.
+    /// Returns whether all voters other than `replica` are running and know the current membership.
+    /// Operators check this before they take `replica` away, because a voter that missed membership
+    /// changes accepts connections only from the peers that it remembers.
+    ///
+    /// The result is also false if another voter has applied nothing yet, or has not caught up
+    /// since its disk was wiped.
     fn can_spare(&self, replica: ReplicaId, members: &Members) -> bool {
         let last = self.oracle.reference_log().last_index();
         let is_up_to_date = |slot: &SchedulerSlot| {
@@ -197,7 +201,8 @@ impl World {
         }
     }
 
-    /// Returns a description of any unfinished work on the group, or `None` if there is none.
+    /// Describes the operators' unfinished work on the Raft group's membership, or returns `None`
+    /// if there is none.
     pub fn pending_group_work(&self) -> Option<String> {
         if let Some(task) = &self.operators.task {
             return Some(format!("{:?} is not complete", task.change));
@@ -235,7 +240,8 @@ impl World {
                 let known = process.replica.members();
                 known.addresses.keys().any(|peer| peer != *id && members.contains(*peer))
             };
-            // A replica that is down may still learn of its removal when it restarts.
+            // Keep a removed replica that may still learn of its removal: either it is down and
+            // will restart, or it knows a current member.
             let waits = slot.process.as_ref().is_none_or(has_member_peer);
             !members.contains(**id) && (slot.lost || !waits)
         };
@@ -270,8 +276,8 @@ impl World {
             }
             MembershipChange::Remove { .. } | MembershipChange::Transfer { .. } => false,
         });
-        // The replica is being added again, and a peer with a stale membership sent it a removal
-        // notice.
+        // Restart the replica with a new disk if its exit was a mistake: it is being added to the
+        // group again, and a peer with a stale membership sent it a removal notice.
         if is_being_added || !members.removed.contains_key(&replica) {
             self.add_slot(replica);
         }
@@ -287,8 +293,8 @@ impl World {
         if let Some((target, mut request, until)) = task.request.take() {
             match request.outcome() {
                 Some(Ok(_)) => task.may_have_started = true,
-                // A change that was refused before it started can be dropped. Any other change must
-                // be driven to completion.
+                // Abandon a refused membership change only if no earlier attempt may have started
+                // it. A change that may have started is retried until it completes.
                 Some(Err(GroupError::Refused(refusal))) if !task.may_have_started => {
                     self.trace.line(self.now, || format!("refused: {refusal}"));
                     return self.tidy_group();
@@ -298,7 +304,7 @@ impl World {
                 None => task.may_have_started = true,
             }
         }
-        // Occasionally abandon a joining replica, which is allowed until it becomes a voter.
+        // Occasionally cancel a replica's join, which is allowed until the replica becomes a voter.
         if let Some(joining) = members.joining
             && !self.calm
             && self.rng.permille(30)

@@ -31,7 +31,7 @@ impl World {
         if !is_follow_up {
             self.faults.count += 1;
             let next = self.next_fault();
-            // Faults often occur in bursts.
+            // Often schedule the next fault very soon, so that faults occur in bursts.
             let longest = if self.rng.permille(400) { 50 * MILLISECOND } else { SECOND };
             let pause = self.rng.within(MILLISECOND..longest);
             self.schedule(self.now + pause, Event::Fault(next));
@@ -57,7 +57,8 @@ impl World {
             Fault::Blackout { written } => {
                 let all: Vec<u64> = self.slots.keys().copied().collect();
                 all.into_iter().for_each(|replica| self.crash(replica, written));
-                // Also cut the power of machines whose process had already exited.
+                // The blackout also hits the disks of machines whose scheduler process had already
+                // exited.
                 self.slots.values().for_each(|slot| slot.drive.lose_power());
             }
             Fault::Pause { replica, time } => {
@@ -123,8 +124,8 @@ impl World {
                 }
             }
             Fault::ClockJump { replica, off_ms } => {
-                // Allow only one clock to have a large offset, because a majority of wrong clocks
-                // would determine the cell's time.
+                // Allow only one replica's clock to be far from the true time, because a majority
+                // of wrong clocks would determine the cell's time.
                 let mut others = self.slots.iter().filter(|(id, _)| **id != replica);
                 let alone = others.all(|(_, slot)| slot.clock.is_trusted(now));
                 let alone = alone && !self.may_have_one_voter();

@@ -29,8 +29,8 @@ use std::time::Instant;
 /// Number of replicas that bootstrap the group, numbered from 1.
 pub const FOUNDERS: u64 = 3;
 const CLIENTS: usize = 8;
-/// Maximum time by which the cell's time may be ahead of the correct clocks. The drift of those
-/// clocks stays below this limit.
+/// Maximum amount by which the cell's replicated time may be ahead of the replicas whose clocks are
+/// correct. Ordinary drift between those clocks stays below this limit.
 const STAMP_AHEAD_MS: u64 = 600_000;
 
 /// A scheduled event. `instance` identifies the process that the event is addressed to.
@@ -59,12 +59,13 @@ pub enum Event {
     Start {
         replica: u64,
     },
-    /// The first replica of `path` connects to the second, or its link to the second breaks.
+    /// The network link from the first replica in `path` to the second is established or breaks.
     Link {
         path: ReplicaPath,
         up: bool,
     },
-    /// The operators check the progress of their membership change.
+    /// The simulated operators check the progress of the Raft membership change that they
+    /// requested.
     Operators,
     Beat {
         host: usize,
@@ -102,8 +103,8 @@ pub struct SchedulerSlot {
     pub process: Option<Scheduler>,
     /// Whether the machine is lost permanently and never starts again.
     pub lost: bool,
-    /// Whether the disk was replaced by an empty disk, so that the replica has only the data
-    /// received since.
+    /// Whether the replica's disk was wiped, so that it holds only the log data received since the
+    /// wipe.
     pub emptied: bool,
     /// The process is suspended until this time.
     pub paused_until: Micros,
@@ -130,7 +131,8 @@ pub struct World {
     pub oracle: LogOracle,
     pub faults: Faults,
     pub operators: Operators,
-    /// Whether the fault-free phase has started, in which clients also send no new requests.
+    /// Whether the fault-free phase has started. In that phase, clients send no new requests
+    /// either.
     pub calm: bool,
     pub trace: Trace,
     events: BTreeMap<(Micros, u64), Event>,
@@ -203,9 +205,10 @@ impl World {
         self.check_cell_time();
     }
 
-    /// Checks that one clock that is hours ahead does not advance the cell's time, which would
-    /// expire all timeouts at once. A group with one voter has no other clock to compare with, so
-    /// clocks are corrected when the group has one voter or is about to.
+    /// Checks that a single replica clock that is hours ahead does not advance the cell's time,
+    /// which would expire all timeouts at once. A sole voter has no other clock to compare with, so
+    /// the simulation corrects all clocks whenever the group has, or is about to have, only one
+    /// voter.
     fn check_cell_time(&mut self) {
         if self.may_have_one_voter() {
             self.slots.values_mut().for_each(|slot| slot.clock.correct(self.now));

@@ -8,7 +8,7 @@ use crate::simulation::time::{MILLISECOND, Micros, SECOND};
 use berth_model::session::FromNode;
 use berth_model::{CommandBody, Report, Volume, VolumeState};
 
-/// Maximum skew between the wake-up times of a suspended process's threads.
+/// When a suspended scheduler process resumes, its threads wake up at most this far apart.
 const THREADS_APART: Micros = 2 * MILLISECOND;
 
 impl World {
@@ -37,7 +37,8 @@ impl World {
         let Some(resumed) = self.slots.get(&session.0).map(|slot| slot.paused_until) else {
             return;
         };
-        // Messages on one link keep their order, so queue behind any waiting message.
+        // Messages on one node session must stay in order, so if earlier messages are queued, queue
+        // this one behind them.
         let waiting = self.queued_messages.get_mut(&session);
         if resumed > self.now + THREADS_APART || waiting.is_some() {
             match waiting {
@@ -52,15 +53,16 @@ impl World {
         self.deliver_from_node(host, session, message);
     }
 
-    /// Schedules the wake-up of a session's thread. Threads resume in any order, so it may run
-    /// before the replica's thread.
+    /// Schedules the wake-up of a node session's thread after its scheduler process resumes.
+    /// Threads resume in any order, so the session's thread may run before the Raft replica's
+    /// thread.
     fn thaw_later(&mut self, session: (u64, u64), resumed: Micros) {
         let wakes_at = resumed - self.rng.within(0..THREADS_APART);
         self.schedule(wakes_at, Event::Thaw { session });
     }
 
-    /// Delivers a session's queued messages if its suspended process has resumed, or else waits
-    /// again.
+    /// Delivers the messages queued for a node session if the suspended scheduler process has
+    /// resumed. Otherwise schedules another attempt.
     pub(super) fn thaw(&mut self, session: (u64, u64)) {
         let resumed = self.slots.get(&session.0).map_or(0, |slot| slot.paused_until);
         if resumed > self.now + THREADS_APART {
@@ -130,8 +132,8 @@ impl World {
         let Some(session) = before.or(sender.session) else { return };
         let Some(fact) = false_reports::false_report(sender, &fleet, &mut self.rng) else { return };
         self.trace.line(self.now, || format!("host {host} sends a false report: {fact:?}"));
-        // Use sequence number 0, so that the acknowledgement covers none of the host's true
-        // reports.
+        // Give the false report sequence number 0, so that the scheduler's acknowledgement of it
+        // covers none of the host's true reports.
         let message = FromNode::Report(Report { last: 0, facts: vec![fact] });
         if let Some(at) = self.arrival(host, session.1, false) {
             self.schedule(at, Event::ToScheduler { host, session, message });
@@ -167,8 +169,8 @@ impl World {
         }
     }
 
-    /// Returns the arrival time of a message on this session, or `None` if it is lost. After one
-    /// loss, the link delivers nothing more.
+    /// Returns the arrival time of a message on this node session, or `None` if the message is
+    /// lost. After one loss, the session delivers no further messages.
     fn arrival(&mut self, host: usize, session: u64, to_node: bool) -> Option<Micros> {
         let delay = self.rng.within(100..2 * MILLISECOND + self.hosts[host].slow);
         let last = self.arrivals.entry((session, to_node)).or_default();

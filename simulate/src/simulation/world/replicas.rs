@@ -19,8 +19,8 @@ impl World {
             instance: self.next_instance(),
             process: None,
             lost: false,
-            // The new disk counts as wiped if the ID still belongs to an earlier machine that the
-            // group has not removed yet.
+            // If the Raft group still lists this replica ID from an earlier machine, the new empty
+            // disk counts as that member's wiped disk.
             emptied: self.newest_members().contains(replica),
             paused_until: 0,
             write_time: 2 * MILLISECOND,
@@ -58,7 +58,8 @@ impl World {
                 self.trace.line(self.now, || format!("replica {replica} starts"));
                 self.wake(replica, self.now);
             }
-            // The disk is full or failing, so retry later.
+            // The replica failed to start because its disk is full or failing, so start it again
+            // later.
             Err(error) if slot.drive.has_failed() => {
                 slot.drive.crash(&mut self.rng, || ());
                 self.trace.line(self.now, || format!("replica {replica} cannot start: {error}"));
@@ -217,7 +218,8 @@ impl World {
             }
         }
         let (interrupted_work, moment) = (self.rng.within(0..3), slot.clock.at(self.now));
-        // The interrupted work may fail, because the crash can happen in the middle of it.
+        // Crash during a randomly chosen piece of the replica's work. Errors from that work are
+        // ignored, because the crash may interrupt it.
         slot.drive.crash(&mut self.rng, || match interrupted_work {
             0 if slot.drive.has_log() => drop(process.replica.write()),
             1 => process.replica.run_background_job(),
@@ -253,8 +255,8 @@ impl World {
             process.replica.deliver(from, packet);
             self.wake(to, self.now + 20);
         }
-        // Installing a snapshot is the riskiest moment for a replica, and too short for random
-        // faults to hit.
+        // Sometimes crash a replica right after it receives a snapshot. Installing a snapshot is
+        // the riskiest moment for a crash, and too brief for randomly timed faults to hit.
         if installs && !self.calm && self.rng.permille(200) {
             self.crash(to, 0);
         }

@@ -22,7 +22,8 @@ pub fn check(step: &Step<'_>) -> Option<String> {
     })
 }
 
-/// Counts, for the coverage check, the situations that occur only in a cell with several clusters.
+/// Counts the situations that occur only in a cell with several clusters, so that a test can verify
+/// that the simulation reached each of them.
 pub fn count_situations(step: &Step<'_>, context: &mut OutageContext) {
     let Step { before, after, .. } = *step;
     if let Err(Rejection::QuotaExceeded { what: situation, .. }) = step.answer {

@@ -32,8 +32,8 @@ pub fn track_expected_runs(step: &Step<'_>, must_run: &mut Memory, context: &Out
         must_run.remove(id);
     }
     for (id, _) in step.after.containers_changed(step.before) {
-        // A VM that shares its volume is not required to run, because another VM may take the
-        // volume.
+        // A VM that competes with other VMs for a volume is not required to run, because another VM
+        // may attach the volume first.
         let Some(vm) = step.after.container(id).filter(|vm| !is_shared(vm)) else {
             continue;
         };
@@ -43,7 +43,8 @@ pub fn track_expected_runs(step: &Step<'_>, must_run: &mut Memory, context: &Out
         let runs = matches!(vm.state, VmState::Running { stop: None, .. });
         let is_up_or_stopped =
             matches!(vm.state, VmState::Running { .. } | VmState::Starting { stop: Some(_), .. });
-        // A VM's start and its exit may arrive in the same report.
+        // One node report may contain both a VM's start and its exit, so a VM that went from
+        // `Starting` directly to `Exited` has also run.
         let was_starting = step.before.container(id).filter(|_| !is_fenced);
         let has_run = was_starting.is_some_and(|vm| matches!(vm.state, VmState::Starting { .. }))
             && matches!(vm.state, VmState::Exited { started_at: Some(_), .. });
@@ -131,7 +132,8 @@ fn is_unsettled(fleet: &Fleet, vm: &ContainerVm, must_run: &Memory) -> bool {
             refused.is_none() || has_place(fleet, vm)
         }
         VmState::Created => false,
-        // The restart policy keeps retrying while another VM has the shared volume attached.
+        // An exited VM may stay down while another VM has its volume attached. Its restart policy
+        // keeps retrying in the meantime.
         VmState::Exited { .. } if is_shared(vm) && fleet.containers().any(holds_shared_volume) => {
             false
         }

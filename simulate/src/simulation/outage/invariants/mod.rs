@@ -26,10 +26,11 @@ use super::super::invariants::{capacity, quotas, volumes};
 use super::host::Host;
 use super::world::{CommittedState, OutageContext};
 
-/// The fleet's own consistency check recounts everything, so it runs only after every Nth command.
+/// The fleet's own consistency check runs once per this many commands, because it recounts all
+/// objects and is slow.
 const RECOUNT_EVERY: u64 = 16;
 
-/// State that the invariants keep between steps.
+/// State that the invariant checks carry over between commands and ticks.
 #[derive(Default)]
 pub struct Memory {
     single_instance: single_instance::Memory,

@@ -22,7 +22,8 @@ use std::collections::BTreeMap;
 /// Time within which a run that was declared lost must end once its host is in contact with the
 /// leader again. Exceeds the message delay and a node's session timeout.
 const CONTACT_MS: Millis = 12_000;
-/// Minimum node uptime after which the node has certainly received its keeper's stop requests.
+/// After a node process has been up for this long, it has certainly received its keeper's requests
+/// to stop runs.
 const SETTLED_MS: Millis = 3_000;
 
 pub type Memory = BTreeMap<RunId, Stray>;
@@ -33,7 +34,8 @@ pub struct Stray {
     /// datastores.
     contact: Millis,
     has_overlapped: bool,
-    /// The last time at which the run executed under the supervision of a node.
+    /// The last time at which the run executed while a node process controlled its VM, and would
+    /// therefore have observed its exit.
     supervised_until: Millis,
 }
 
@@ -112,7 +114,8 @@ impl Stray {
             .and_then(|node| node.actors.get(&run.id.container))
             .is_some_and(Actor::controls_vm)
         {
-            // If the keeper kills the run in the next tick, the node detects that one tick later.
+            // Count the run as supervised through the next tick: if the keeper kills the run then,
+            // the node still detects the exit one tick later.
             self.supervised_until = context.now + TICK_MS;
         }
         let has_assignment = node.is_some_and(|node| node.assignment.is_some());
@@ -123,7 +126,8 @@ impl Stray {
     }
 }
 
-/// Returns the incident's record of the affected VM in which this run was declared lost.
+/// Finds the HA incident that declared this run lost, and returns that incident's entry for the
+/// run's container VM.
 fn casualty(fleet: &Fleet, id: RunId) -> Option<&AffectedVm> {
     let mut all =
         fleet.incidents().rev().filter_map(|incident| incident.casualties.get(&id.container));

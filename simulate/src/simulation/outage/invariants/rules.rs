@@ -9,7 +9,7 @@ use crate::cell::ENDPOINT;
 use berth_model::{ContainerVm, HostId, RuleKind, RuleSpec, Scope, Strength};
 
 pub fn check(step: &Step<'_>) -> Option<String> {
-    // Only the first tenant has rules.
+    // Check only the first tenant's VMs, because only that tenant has placement rules.
     let mut arrivals =
         step.after.containers_of(ENDPOINT).filter_map(|vm| Some((vm, chosen_host(step, vm)?)));
     arrivals.find_map(|(vm, host)| {
@@ -18,8 +18,9 @@ pub fn check(step: &Step<'_>) -> Option<String> {
         let mut rules = fixture::rules().into_iter().chain(late);
         let rule = rules.find(|rule| {
             let limit = tolerated(step, &rule.spec, vm);
-            // VMs that move together are checked in ascending order of their violation counts on
-            // the source host. Ignore the VMs that come later in that order.
+            // VMs that migrate in one command are checked as if they arrived one by one, starting
+            // with the VM that has the fewest rule violations on its source host. Ignore the VMs
+            // that would arrive after `vm`.
             let is_later = |other: &ContainerVm| {
                 chosen_host(step, other).is_some() && tolerated(step, &rule.spec, other) > limit
             };
@@ -33,7 +34,8 @@ pub fn check(step: &Step<'_>) -> Option<String> {
 pub fn chosen_host(step: &Step<'_>, vm: &ContainerVm) -> Option<HostId> {
     let (host, _) = vm.state.charged()?;
     if step.before.container(vm.id).is_none_or(|before| before.epoch != vm.epoch) {
-        // The target of a cold migration was chosen when the migration started.
+        // When a cold migration restarts the VM on its target, this command chose no host: the
+        // target was chosen when the migration started.
         let arrives = step.before.migration_of(vm.id).is_some_and(|it| it.to == host);
         return (!arrives).then_some(host);
     }
@@ -46,8 +48,8 @@ pub fn source_of(step: &Step<'_>, vm: &ContainerVm) -> Option<HostId> {
     step.after.migration_of(vm.id).map(|migration| migration.from)
 }
 
-/// Returns the violation count of a migrating container VM on its source host, ignoring VMs that
-/// are also leaving.
+/// Returns how many violations of `rule` a migrating container VM has on its source host, and may
+/// therefore also have on its target. VMs that are also leaving the source host are not counted.
 fn tolerated(step: &Step<'_>, rule: &RuleSpec, vm: &ContainerVm) -> usize {
     source_of(step, vm).map_or(0, |from| {
         violations(step, rule, vm, from, &|other| source_of(step, other) == Some(from))

@@ -8,7 +8,8 @@ use berth_model::availability::Promise;
 use berth_model::{ContainerId, Epoch};
 use std::collections::BTreeMap;
 
-/// The highest epoch that has executed, for each exactly-one container VM.
+/// For each container VM with the `exactly-one` HA guarantee, the highest epoch of any of its runs
+/// that has executed.
 pub type Memory = BTreeMap<ContainerId, Epoch>;
 
 pub fn check(hosts: &[Host], highest: &mut Memory) -> Option<String> {

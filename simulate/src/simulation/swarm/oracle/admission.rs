@@ -66,9 +66,9 @@ impl<'a> Oracle<'a> {
         used.sum::<u64>() <= slots.iter().rev().skip(failures).sum()
     }
 
-    /// Returns whether the lost VMs could restart in any order after the loss of any one host, or
-    /// of any two if `two` is set. This holds if each lost VM has a suitable host with capacity for
-    /// the entire lost load.
+    /// Returns whether the cluster could certainly restart the VMs of any one failed host, or of
+    /// any two if `two` is set, in any order. The sufficient condition is that each affected VM has
+    /// a suitable surviving host with capacity for all affected VMs together.
     fn surely_survives(&self, cluster: ClusterId, two: bool) -> bool {
         let hosts: Vec<&Host> = self.hosts_in(cluster).collect();
         let survives = |lost: [HostId; 2]| {

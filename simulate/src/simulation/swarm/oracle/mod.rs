@@ -19,7 +19,8 @@ pub enum Verdict {
     Yes,
     /// The host refuses the request, for this reason.
     No(&'static str),
-    /// The oracle cannot decide, so either result is allowed.
+    /// The oracle cannot decide whether the host admits the request, so the production code may
+    /// accept or refuse it.
     Either,
 }
 
@@ -51,7 +52,8 @@ struct Occupant<'a> {
     charge: Resources,
     numa: NumaNodes,
     datastores: Vec<DatastoreId>,
-    /// False for the capacity that a migration holds on its target.
+    /// Whether this allocation counts against its endpoint's quota. False for the capacity that a
+    /// migration reserves on its target host.
     counts_for_quota: bool,
 }
 
@@ -166,8 +168,8 @@ impl<'a> Oracle<'a> {
             .and(|| self.admission(request, host))
     }
 
-    /// Decides whether the request may move between the hosts. The VM must first be removed from
-    /// the oracle's occupants.
+    /// Decides whether the request's VM may migrate from `from` to `to`. The caller must first
+    /// remove the VM's allocation from the oracle, with `without`.
     pub fn moves(&self, request: &Request<'a>, from: &'a Host, to: &'a Host) -> Verdict {
         let stays = from.cluster == to.cluster;
         let is_allowed = stays || self.allows_cluster(request, to.cluster);
@@ -180,7 +182,7 @@ impl<'a> Oracle<'a> {
             })
     }
 
-    /// Runs the checks that starts and moves have in common.
+    /// Runs the host admission checks that VM starts and migrations have in common.
     pub fn fits(&self, request: &Request<'a>, host: &Host) -> Verdict {
         let reaches = |id: &DatastoreId| host.facts.datastores.contains_key(id);
         Verdict::require(self.is_open(host), "the host's state")

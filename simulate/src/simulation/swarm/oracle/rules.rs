@@ -27,20 +27,21 @@ struct Member<'a> {
     is_subject: bool,
     is_peer: bool,
     labels: &'a Labels,
-    /// The host, fault domain, cluster or datastore in which the rule counts this member (its
-    /// bucket). `None` if the member's host lacks the rule's fault domain level.
+    /// The host, fault domain, cluster or datastore in which the rule counts this VM or
+    /// reservation. `None` if the rule counts per fault domain, such as per rack, and the host
+    /// belongs to no such domain.
     bucket: Option<Bucket<'a>>,
 }
 
-/// The severity of one rule's violation. A state is no worse than another if neither field is
-/// worse.
+/// The severity of one rule's violation. One placement is no worse than another if its `amount` is
+/// not larger and its `misplaced` set is a subset of the other's.
 #[derive(Default)]
 struct Measure {
     /// Size of the violation. It grows faster than linearly with the excess VMs in one host or
     /// fault domain, so that concentrating the excess counts as worse.
     amount: usize,
-    /// The rule's members that lack the rule's fault domain level, a required nearby peer, or an
-    /// allowed host.
+    /// The VMs and reservations that violate the rule individually: their host belongs to no fault
+    /// domain of the rule's level, they lack a required nearby peer, or their host is not allowed.
     misplaced: BTreeSet<(Victim, bool)>,
 }
 
@@ -51,10 +52,12 @@ impl<'a> Oracle<'a> {
         broken.map(|rule| rule.id).collect()
     }
 
-    /// Checks a move against the rules. A move that leaves every rule no worse must be allowed.
-    /// Either result is allowed for a move that satisfies a rule on its target but harms other
-    /// members on its source, and for a move that is no worse only because of members being removed
-    /// from the source host.
+    /// Checks a migration against the required rules. A migration that makes no rule's violation
+    /// worse must be allowed.
+    ///
+    /// The verdict is `Either` in two cases: the VM satisfies a rule on its target but its
+    /// departure harms other VMs on its source, or the migration is no worse only because the
+    /// source still holds VMs that are being removed.
     pub(super) fn rules_for_move(
         &self,
         one: &Request<'a>,
@@ -86,8 +89,8 @@ impl<'a> Oracle<'a> {
         })
     }
 
-    /// Checks a new delta disk against the rules. A rule with datastore scope is modelled only if
-    /// it has no other members.
+    /// Checks the placement of a new delta disk on `store` against the rules. A rule that counts
+    /// VMs per datastore is modelled only if it covers no other VM or reservation.
     pub(super) fn rules_for_disk(&self, request: &Request<'a>, store: &Datastore) -> Verdict {
         self.rules_of(request).fold(Verdict::Yes, |verdict, rule| {
             verdict.and(|| {
@@ -106,8 +109,8 @@ impl<'a> Oracle<'a> {
         })
     }
 
-    /// Returns the container VMs and reservations that affinity rules bind to the request, and that
-    /// a move between these hosts would separate from it.
+    /// Returns the container VMs and reservations that affinity rules bind to the request's VM, and
+    /// that would be separated from that VM if it moved from `from` to `to`.
     pub fn partners(&self, request: &Request<'a>, from: &'a Host, to: &'a Host) -> Vec<Victim> {
         let binding = self.rules_of(request).filter(|rule| {
             is_affinity(rule) && bucket(rule, from).is_some_and(|own| Some(own) != bucket(rule, to))
@@ -216,8 +219,8 @@ impl<'a> Oracle<'a> {
         measure
     }
 
-    /// Returns the number of rule members in the emptiest host or fault domain that is eligible for
-    /// the request.
+    /// Returns the smallest number of VMs and reservations that the rule counts in any host or
+    /// fault domain eligible for the request.
     fn min_bucket_size(&self, rule: &Rule, request: &Request<'a>, members: &[Member<'a>]) -> usize {
         let is_eligible = |host: &&Host| {
             let is_selected = |it: &&Rule| it.spec.selector.matches(request.labels);
@@ -255,7 +258,8 @@ fn is_affinity(rule: &Rule) -> bool {
     matches!(rule.spec.kind, RuleKind::Together { .. } | RuleKind::Near { .. })
 }
 
-/// Returns whether the rule is required and selects these labels as a subject or as a peer.
+/// Returns whether the rule is required and matches a VM with these labels, either as a VM that the
+/// rule constrains or as a peer that the rule refers to.
 fn applies(rule: &Rule, endpoint: EndpointId, labels: &Labels) -> bool {
     rule.spec.strength == Strength::Required
         && [EndpointId::SYSTEM, endpoint].contains(&rule.meta.endpoint)

@@ -30,8 +30,8 @@ pub fn check<'a>(cell: &'a Cell, oracle: &Oracle<'a>) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Returns whether the blocker is permanent, and whether any label or pin that it cites really
-/// exists.
+/// Returns whether the reported reason why a VM cannot leave a draining host is valid: the reason
+/// must not be transient, and any label or pin that it cites must exist.
 fn is_valid_blocker(fleet: &Fleet, leaving: &Leaving) -> bool {
     let Leaving::Held(Rejection::Immovable { container, why }) = leaving else { return false };
     let Some(vm) = fleet.containers().find(|vm| vm.name == *container) else { return false };
@@ -94,7 +94,8 @@ fn can_leave<'a>(
     let bound = group.iter().filter(|(request, _)| request.demand.numa.is_some()).count();
     let ids: Vec<Victim> = group.iter().map(|(it, _)| Victim::ContainerVm(it.id)).collect();
     let arrived = group.iter().fold(oracle.without(&ids), |oracle, (it, _)| oracle.with(it, to));
-    // A reservation cannot migrate, so the rule that binds it to the group is a real blocker.
+    // The VMs cannot leave if an affinity rule binds them to a reservation that would stay behind,
+    // because a reservation cannot migrate.
     !leaves_reservation
         && bound < 2
         && group.iter().zip(&ids).all(|((request, source), id)| {

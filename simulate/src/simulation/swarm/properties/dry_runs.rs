@@ -39,7 +39,8 @@ pub fn capacity(cell: &mut Cell) -> Result<(), Violation> {
     fill(cell, endpoint, spec, loss.fit, "after a loss")
 }
 
-/// Reserves as many placements as fit, and compares the count with the prediction.
+/// Reserves as many placements of `spec` as fit, and compares that number with the result of the
+/// `capacity` query (`predicted`).
 fn fill(
     cell: &mut Cell,
     owner: EndpointId,
@@ -48,8 +49,9 @@ fn fill(
     when: &str,
 ) -> Result<(), Violation> {
     let mut request = PlacementRequest::new(cell, owner, spec, COUNTED_MAX);
-    // A failover restart plan depends on the first half of each reservation ID, which the
-    // `capacity` query assumes to be zero.
+    // Admission control that plans restarts after host failures depends on the first 8 bytes of
+    // each reservation ID. The `capacity` query assumes that they are zero, so use such IDs under
+    // those admission modes.
     let has_plan = |mode: &Admission| {
         matches!(mode, Admission::HostFailures { .. } | Admission::FailoverHosts { .. })
     };

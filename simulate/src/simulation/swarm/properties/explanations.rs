@@ -14,8 +14,8 @@ use std::sync::Arc;
 const SYSTEM: EndpointId = EndpointId::SYSTEM;
 const HOLD: PlaceMode = PlaceMode::Hold { hold_ms: None };
 
-/// Reserves until a request is refused, applies the relaxation that the refusal suggests, and
-/// retries the request.
+/// Reserves placements until a request is refused, applies the change that the refusal's
+/// explanation suggests (a `Relaxation`), and retries the request.
 pub fn relaxation(cell: &mut Cell) -> Result<(), Violation> {
     let (owner, spec) = (workload::tenant(cell), workload::placement_spec(cell));
     let mut request = PlacementRequest::new(cell, owner, spec, 6);
@@ -51,7 +51,8 @@ fn relax(
         }
         Relaxation::LessDisk(amount) => demand.disk -= *amount,
         Relaxation::LessReserved(amount) => demand.memory_reservation -= *amount,
-        // Simulated requests need at most one unit of a resource, so removing the entry is enough.
+        // Simulated requests need at most one unit of a host resource, so requesting less means
+        // removing that resource from the demand.
         Relaxation::LessResource { name, .. } => drop(demand.resources.remove(name)),
         Relaxation::AnyHost => demand.host = None,
         Relaxation::AnyCluster => demand.cluster = None,
@@ -65,7 +66,8 @@ fn relax(
             cell.require(SYSTEM, CommandBody::RemoveRule { id: rule.id })?;
         }
         Relaxation::LargerQuota { amount, .. } => {
-            // A simulated endpoint has at most one quota limit, so `amount` applies to that limit.
+            // A simulated endpoint has a quota on at most one resource, so add the suggested
+            // `amount` to whichever limit is set.
             let old = fleet.endpoint(owner).map(|it| it.quota.clone()).unwrap_or_default();
             let quota = Quota {
                 cpu: old.cpu.map(|cpu| berth_model::MilliCpus(cpu.0 + amount)),
@@ -93,7 +95,8 @@ pub fn clusters(cell: &mut Cell) -> Result<(), Violation> {
     let (fleet, oracle) = (&*cell.fleet, Oracle::new(&cell.fleet));
     for vm in fleet.unplaced() {
         let oracle = oracle.without(&Vec::from_iter(vm.reservation.map(Victim::Reservation)));
-        // The cluster comparison ignores the cluster pin, the disks and the quota.
+        // `room_by_cluster` ignores the VM's cluster pin, disks and quota, so the oracle must
+        // ignore them too.
         let (datastores, data) = Default::default();
         let request = Request { cluster: None, datastores, data, ..oracle.request(vm) };
         let refuses = |host: &Host| match fleet.host(host.id).map(|it| oracle.starts(&request, it))

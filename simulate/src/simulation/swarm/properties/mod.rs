@@ -49,15 +49,15 @@ pub fn check_settled(cell: &Cell) -> Result<(), Violation> {
     moves::check_repairs(cell, &oracle)
 }
 
-/// Runs about half of the checks that modify the cell, each on its own copy of a cell in steady
-/// state.
+/// Runs a random half of the checks that have to modify the cell. Each runs on its own copy of the
+/// cell, which must be in a steady state.
 pub fn try_on_forks(cell: &mut Cell) -> Result<(), Violation> {
     for (name, experiment) in EXPERIMENTS {
         if cell.rng.permille(500) {
             cell.note(|| format!("fork: {name}"));
             let mut fork = cell.fork();
-            // On failure, keep the fork, so that the trace ends with the state in which the
-            // violation was found.
+            // If the check fails, replace the cell with the modified copy, so that the trace ends
+            // with the state in which the violation was found.
             experiment(&mut fork).inspect_err(|_| *cell = fork)?;
         }
     }

@@ -25,7 +25,8 @@ pub fn migrate_by_name(cell: &mut Cell) -> Result<Vec<Move>, Violation> {
     let oracle = Oracle::new(&fleet).without(&[Victim::ContainerVm(vm.id)]);
     let mut request = oracle.request(vm);
     request.cluster = request.cluster.filter(|_| to.cluster == from.cluster);
-    // Migrations in progress count against limits, and make volumes busy.
+    // Require the move to be accepted only if no other migration is in progress. Another migration
+    // counts against the concurrency limits, and can keep a volume busy.
     let is_quiet = fleet.migrations().len() == 0 && fleet.volumes().all(|it| it.work().is_none());
     let must_succeed = is_quiet
         && fleet.feature_level() >= FeatureLevel::VIOLATED_RULES
@@ -63,8 +64,8 @@ pub fn complete_migration(cell: &mut Cell) -> Result<(), Violation> {
     }
 }
 
-/// Checks that the leader has made every move within a cluster that repairs a rule and harms no
-/// other rule.
+/// Checks that the leader has left no useful migration undone: none within a cluster would fix a
+/// rule's violation without worsening another rule.
 pub fn check_repairs<'a>(cell: &'a Cell, oracle: &Oracle<'a>) -> Result<(), Violation> {
     let fleet = &*cell.fleet;
     for vm in fleet.containers().filter(|vm| HaPolicy::of(&vm.spec).mobility != Mobility::Never) {

@@ -35,7 +35,8 @@ pub fn check(cell: &Cell, oracle: &Oracle<'_>) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Describes a host that would admit a container VM which is still allocated on a dead host.
+/// For a container VM that is still allocated on a dead host, describes a host to which it could
+/// have failed over, if there is one.
 fn missed_failover<'a>(
     fleet: &'a Fleet,
     oracle: &Oracle<'a>,
@@ -109,7 +110,8 @@ pub fn host_for_new_delta<'a>(
     })
 }
 
-/// Returns whether the host lacks only capacity, and preempting one victim would free enough.
+/// Returns whether the host refuses the request only for lack of capacity, and preempting one
+/// lower-priority VM or reservation would free enough.
 fn can_preempt<'a>(
     fleet: &Fleet,
     oracle: &Oracle<'a>,

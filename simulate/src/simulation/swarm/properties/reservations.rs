@@ -7,7 +7,7 @@ use berth_model::{
     Bytes, CommandBody, ContainerId, Demand, FeatureLevel, PlacementSpec, Rejection, Reservation,
 };
 
-/// Creates a container VM on the reservation as `/v1` does, and usually starts it.
+/// Creates a container VM from the reservation, as the `/v1` API does, and usually starts the VM.
 pub fn convert(cell: &mut Cell, held: &Reservation) -> Result<Option<ContainerId>, Violation> {
     let (owner, reserved) = (held.meta.endpoint, &held.wish.demand);
     let Demand { cpu, memory, machine_memory, priority, .. } = *reserved;
@@ -32,7 +32,8 @@ pub fn convert(cell: &mut Cell, held: &Reservation) -> Result<Option<ContainerId
     }
     if let Some(vm) = cell.fleet.container(id).filter(|_| is_new_level) {
         cell.count("conversions of reservations");
-        // Exclude the disks and `berth.*` host labels that volumes add to the demand.
+        // Before comparing the VM's demand with the reservation's, exclude the disks and `berth.*`
+        // host labels that the VM's volumes added.
         let mut own = Demand { disk: reserved.disk, disks: Vec::new(), ..vm.spec.demand.clone() };
         own.host_labels.retain(|name, _| !name.starts_with("berth."));
         if own != *reserved || !has_own_label && *vm.labels() != held.wish.labels {
@@ -51,8 +52,8 @@ fn is_unchanged(cell: &Cell, held: &Reservation) -> bool {
     cell.fleet.reservation(held.id) == Some(held)
 }
 
-/// Removes a container VM's pins. The oracle then expects it to fail over and migrate like any
-/// other VM.
+/// Removes a container VM's pins to a host and a datastore. The oracle then expects the VM to fail
+/// over and migrate like any other.
 pub fn unpin(cell: &mut Cell, id: ContainerId) -> Result<(), Violation> {
     let is_supported = cell.fleet.feature_level() >= FeatureLevel::UNPINNED_RESERVATIONS;
     let answer = cell.apply(CommandBody::UnpinContainer { id })?;

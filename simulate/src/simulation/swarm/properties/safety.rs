@@ -36,7 +36,8 @@ fn start_violation(cell: &Cell, step: &Step<'_>, item: &PlaceItem) -> Option<Vio
         Oracle::new(fleet).without(&Vec::from_iter(held.map(|it| Victim::Reservation(it.id))));
     let request = oracle.request(vm);
     let verdict = match held.and_then(|held| fleet.host(held.place.host)) {
-        // The reservation has already been counted on this host, for rules and for the quota.
+        // The VM starts on its reservation's host, where rules and quota were already checked for
+        // the reservation. Check only that the VM fits.
         Some(reserved) if reserved.id == host.id => oracle.fits(&request, host),
         Some(reserved) => {
             let is_current = matches!(step.command.body, CommandBody::Place { planned, .. }

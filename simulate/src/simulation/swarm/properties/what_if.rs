@@ -33,8 +33,8 @@ pub fn lose(cell: &mut Cell) -> Result<(), Violation> {
     operator::allow_failovers(cell)?;
     cell.settle()?;
     super::check_settled(cell)?;
-    // The prediction assumes that no migration happens meanwhile, so skip the comparison if any
-    // did.
+    // The `what-if` prediction assumes that no migration happens in the meantime, so skip the
+    // comparison with the actual outcome if a migration has ended since.
     if cell.fleet.ended_migration_count() > migrations {
         return Ok(());
     }
@@ -78,7 +78,8 @@ pub fn follow_advice(cell: &mut Cell) -> Result<(), Violation> {
             .for_each(|one| cell.record_coverage(Occasion::Migration, one.container));
         let rejected = |why| format!("prediction: apply rejects balancing advice: {why}");
         cell.apply(proposal.command())?.map_err(rejected)?;
-        // The planner does not run, because a waiting VM could take the capacity that was freed.
+        // Let the nodes finish the migrations without running the planner, which could give the
+        // freed capacity to a waiting VM and invalidate the advice.
         (0..2).try_for_each(|_| nodes::report(cell))?;
     }
     cell.count("balancing advice");
