@@ -25,8 +25,8 @@ struct UsageSample {
     runs: BTreeMap<RunId, ProcessUsage>,
 }
 
-/// Measures usage for as long as the agent runs, even without a leader, so that a new leader need
-/// not wait for a second sample.
+/// Measures the runs' resource usage for as long as the agent runs. It continues without a leader,
+/// so that a new leader gets CPU usage at once instead of after two samples.
 pub async fn run(
     contact: watch::Receiver<LeaderContact>,
     agent: Mailbox<ListRuns>,

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// The format of every record of a run.
+/// Format version of all JSON files that describe a run, such as its settings and its exit record.
 pub(crate) const FORMAT: JsonFormat = JsonFormat(2);
 const SETTINGS_FILE: &str = "settings.json";
 
@@ -18,15 +18,16 @@ pub struct VmSettings {
     pub container: ContainerId,
     pub epoch: Epoch,
     pub order: RunOrder,
-    /// `<datastore>/containers/<id>`.
+    /// The container's directory on its datastore: `<datastore>/containers/<id>`.
     pub directory: PathBuf,
-    /// For an inspection VM, the directory of the container VM whose disk it serves without running
-    /// its process. `directory` is then the inspection's own directory.
+    /// Set only for an inspection VM, which gives access to a stopped container's files without
+    /// running its process. Holds that container's directory. `directory` is then the inspection's
+    /// own directory.
     #[serde(default)]
     pub visits: Option<PathBuf>,
     /// The image's base disk, on any datastore that the host reaches.
     pub base: PathBuf,
-    /// `<run>/<id>/<epoch>`.
+    /// The run's directory on this host: `<run>/<id>/<epoch>`.
     pub run_directory: PathBuf,
     #[serde(default)]
     pub volumes: Vec<VolumeDisk>,
@@ -36,7 +37,8 @@ impl VmSettings {
     /// Builds the launch plan for the hypervisor.
     pub fn plan(&self) -> LaunchPlan {
         let spec = &self.order.spec;
-        // The datastore is two levels above `<datastore>/containers/<id>`.
+        // Find the datastore's root from the container's directory, which is
+        // `<datastore>/containers/<id>`.
         let home = self.visits.as_ref().unwrap_or(&self.directory);
         let datastore = home.parent().and_then(|path| path.parent());
         LaunchPlan {

@@ -9,7 +9,8 @@ use berth_model::stream::OutputStream;
 pub struct Lines {
     skip: u64,
     started: u64,
-    /// Whether the stream's current line is kept. `None` between lines. Likewise for `stderr`.
+    /// Whether the unfinished stdout line is passed on (`true`) or skipped. `None` between lines.
+    /// The field `stderr` is the equivalent for stderr.
     stdout: Option<bool>,
     stderr: Option<bool>,
 }
@@ -24,7 +25,7 @@ impl Lines {
         self.started
     }
 
-    /// Returns whether any future output will still be skipped.
+    /// Returns whether lines, or the rest of an unfinished line, remain to be skipped.
     pub fn skips(&self) -> bool {
         self.started < self.skip || [self.stdout, self.stderr].contains(&Some(false))
     }

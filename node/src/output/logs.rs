@@ -11,10 +11,11 @@ use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Initial size of the window in which a log's last lines are searched. It doubles until it
-/// contains them.
+/// Number of bytes at the end of a log that are first searched for the last N lines. This window
+/// doubles until it contains that many lines.
 const WINDOW: u64 = 1 << 20;
-/// Maximum number of partial lines at the start of a window that begins mid-log: one per stream.
+/// Maximum number of partial lines at the start of a byte range that begins in the middle of a log:
+/// one each for stdout and stderr.
 const PARTIAL_LINES_MAX: u64 = 2;
 
 /// Selects the output to read.
@@ -33,7 +34,8 @@ pub struct LogsRequest {
 #[derive(Debug)]
 pub struct Logs {
     request: LogsRequest,
-    /// Runs that are still to be read, each with its filter for skipped lines.
+    /// A reader for each run whose log is still to be read, with the filter that skips lines before
+    /// the requested tail.
     runs: VecDeque<(Reader, Lines)>,
     finished: bool,
 }
@@ -42,12 +44,14 @@ impl Logs {
     pub async fn open(directory: &Path, request: LogsRequest) -> Result<Logs, OutputError> {
         let mut epochs = epochs(directory, request.epoch).await?;
         if request.follow && request.epoch > Epoch(0) && epochs.last() != Some(&request.epoch) {
-            // The followed run has no log yet, but is about to start.
+            // The client follows a run that has no log yet because it is about to start. Include
+            // that run anyway.
             epochs.push(request.epoch);
         }
         let mut runs = VecDeque::new();
         let mut wanted = request.tail;
-        // Start with the newest run, because it may contain all the requested lines.
+        // Go from the newest run to the oldest, because the newest alone may contain the requested
+        // number of last lines.
         for epoch in epochs.into_iter().rev() {
             let watch =
                 (request.follow && epoch == request.epoch).then(|| LogWatch::new(directory));
@@ -87,7 +91,8 @@ impl Logs {
         (!lines.skips()).then(|| reader.offset())
     }
 
-    /// When following the log, stops at the latest when `readers` reports that the run has ended.
+    /// If the request follows the log, also stops following once `readers` reports that the last
+    /// run has ended.
     pub fn end_with(&mut self, readers: &Readers) {
         if let Some((last, _)) = self.runs.back_mut().filter(|_| self.request.follow) {
             last.end_with(readers);
@@ -130,7 +135,8 @@ impl Logs {
     }
 }
 
-/// Returns the time left until `until` when following, or `None` if the wait is unlimited.
+/// Returns the time left until the request's `until` timestamp. `None` if the request has no such
+/// timestamp or does not follow the log.
 fn time_left(request: &LogsRequest) -> Option<Duration> {
     let until = request.until.filter(|_| request.follow)?;
     Some(Duration::from_millis(until.0.saturating_sub(berth_node_base::clock::now().0)))
@@ -154,7 +160,8 @@ async fn last_lines(
         };
         let mut reader = Reader::starting_at(directory, epoch, Some(file.clone()), offset, None);
         let mut lines = Lines::default();
-        // Ignore corruption while counting. The actual read reports it.
+        // Stop counting lines at a corrupt record. The error is reported later, when the log is
+        // read for the client.
         while let Some(Ok(chunk)) = reader.next().await {
             lines.keep(chunk);
         }

@@ -19,12 +19,14 @@ pub struct Reader {
     records: RecordReader,
     /// Offset up to which the file has been read.
     position: u64,
-    /// `None` if the reader stops at the current end of the log.
+    /// Waits for the log to grow. `None` if the reader stops at the current end of the log instead
+    /// of following it.
     watch: Option<LogWatch>,
-    /// Read position of an attached client, which holds back trimming so that the client misses no
-    /// output.
+    /// Registered read position of an attached client. The log is not trimmed past it, so the
+    /// client misses no output.
     read_position: Option<ReadPosition>,
-    /// Reports the end of the run even if the exit file could not be written.
+    /// State shared by the run's attached clients. It signals the end of the run even if the run's
+    /// exit file could not be written.
     readers: Readers,
     /// The log is complete and will not grow.
     is_complete: bool,
@@ -32,8 +34,8 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// Opens a run's output for reading until the run ends. The run need not have started. The
-    /// reader does not hold back trimming.
+    /// Opens a run's output for reading until the run ends. The run need not have started. Log
+    /// trimming does not wait for this reader.
     pub async fn open(
         directory: &Path,
         epoch: Epoch,
@@ -50,7 +52,8 @@ impl Reader {
         readers: &Readers,
     ) -> Result<Reader, OutputError> {
         let path = log_path(directory, epoch);
-        // Register and watch before opening the file, so that no change is missed in between.
+        // Register the read position and start watching the directory before opening the log, so
+        // that no trim or write in between is missed.
         let (read_position, watch) = (readers.attach(), LogWatch::new(directory));
         let file = LogFile::open(path.clone()).await.map_err(io_error(&path))?;
         let offset = match (&file, from) {
@@ -173,8 +176,8 @@ impl Reader {
             return Ok(());
         }
         if self.watch.is_none() {
-            // While the run is active, apparent corruption may be a torn write that is about to be
-            // repeated.
+            // Treat the log as final only if the run has ended. Until then, bytes that look corrupt
+            // may be a torn write that is about to be repeated.
             self.is_complete = self.has_run_ended().await?;
             self.finished = !self.is_complete;
             return Ok(());
@@ -182,8 +185,8 @@ impl Reader {
         if let (Some(file), Some(watch)) = (&self.file, &mut self.watch) {
             watch.watch_file(&self.path);
             let removed = file.stat().await?.removed;
-            // The exit is recorded after the last byte of output, so read once more after checking
-            // for it.
+            // Check for the run's end before the last read of the log. The exit file is written
+            // after the last byte of output, so this order misses no output.
             let over = removed || self.has_run_ended().await?;
             if self.fill().await? {
                 return Ok(());

@@ -41,7 +41,7 @@ impl ReadPosition {
 }
 
 impl Readers {
-    /// Creates the state for a run that has already ended.
+    /// Creates an empty set of attached clients for a run that has already ended.
     pub fn of_ended_run() -> Readers {
         let readers = Readers::default();
         readers.end();
@@ -66,8 +66,9 @@ impl Readers {
         self.0.ended.load(Ordering::Acquire)
     }
 
-    /// Returns the lowest offset that a client still needs in a log of `length` bytes. A client
-    /// counts if it lags by at most `max_lag` bytes, or has made progress since the previous call.
+    /// Returns the lowest offset that an attached client still needs in a log of `length` bytes.
+    /// Ignores a client that lags by more than `max_lag` bytes and has not advanced since the
+    /// previous call.
     pub fn oldest_needed_offset(&self, length: u64, max_lag: u64) -> u64 {
         let mut attached = self.0.attached.lock().unwrap_or_else(PoisonError::into_inner);
         attached.retain(|one| one.position.strong_count() > 0);

@@ -105,8 +105,8 @@ pub async fn forward(
     sent.save(reader.offset()).await;
 }
 
-/// The saved offset. It is overwritten in place and never synced, so a few lines may be resent
-/// after a power loss.
+/// The file that stores how much of the log has been sent to syslog. It is overwritten in place and
+/// never synced, so a few lines may be resent after a power loss.
 struct SyslogOffset(Option<Arc<File>>);
 
 impl SyslogOffset {
@@ -231,7 +231,8 @@ struct SyslogLink {
     is_allowlisted: bool,
     connection: Option<Connection>,
     log: PathBuf,
-    /// Attempts remaining. Counts down only after the log has been deleted.
+    /// Failed send attempts still allowed. Counts down only after the container's log has been
+    /// deleted.
     tries: u32,
 }
 
@@ -278,7 +279,8 @@ async fn connect(server: &SyslogServer, is_allowlisted: bool) -> io::Result<Conn
     match server {
         SyslogServer::Udp(address) => {
             let to = *resolve(address, is_allowlisted).await?.first().ok_or_else(refused)?;
-            // The local address must have the server's address family.
+            // Bind the UDP socket to a local address of the same family (IPv4 or IPv6) as the
+            // server's.
             let own = match to {
                 SocketAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
                 SocketAddr::V6(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
@@ -366,7 +368,7 @@ mod tests {
 
     #[tokio::test]
     async fn name_resolving_to_loopback_is_refused() {
-        // Only the resolver interprets `127.1` as an IP address.
+        // `127.1` does not parse as an IP address, but the system resolver turns it into 127.0.0.1.
         for server in ["localhost:514", "127.1:514"].map(str::to_owned) {
             for server in [SyslogServer::Udp(server.clone()), SyslogServer::Tcp(server)] {
                 let error = connect(&server, false).await.err().unwrap().to_string();

@@ -143,7 +143,8 @@ async fn corrupt_log_ends_reader_with_error() {
     writer.append(b"not a record at all, not at all");
     let mut reader = Reader::open(directory.path(), Epoch(1), OutputFrom::Start).await.unwrap();
     assert_eq!(next(&mut reader).await.as_deref(), Some("one"));
-    // Until the run ends, the garbage could be a write torn by a full disk.
+    // End the run, because only then does the reader report the garbage as damage. Before that, it
+    // could be a write torn by a full disk.
     writer.end();
     assert!(matches!(reader.next().await, Some(Err(OutputError::Damaged { .. }))));
     assert!(reader.next().await.is_none());
@@ -288,14 +289,16 @@ async fn trim_waits_for_attached_reader_unless_reader_stalls() {
     for number in 1..=2 {
         assert_eq!(next(&mut slow).await, Some(line(number)));
         let extent = trim(&log, 100_000, 200_000, &readers).unwrap();
-        // A client that attaches later starts at the slow reader's position.
+        // The log was trimmed exactly up to the slow reader's position, so a new reader starts
+        // there.
         let mut late = Reader::open(path, Epoch(1), OutputFrom::Start).await.unwrap();
         assert_eq!(next(&mut late).await, Some(line(number + 1)), "{extent:?}");
     }
     let extent = trim(&log, 100_000, 200_000, &readers).unwrap();
     assert!(extent.length - extent.begins <= 100_000, "{extent:?}");
     let mut missed = slow.next().await;
-    // The reader first returns the output that it had already buffered.
+    // The slow reader returns the output that it had already buffered before it reports the trimmed
+    // part as missed.
     while matches!(missed, Some(Ok(_))) {
         missed = slow.next().await;
     }

@@ -16,8 +16,8 @@ use std::io;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
 
-/// Maximum number of runs whose output is kept, regardless of size. Otherwise a container in a
-/// restart loop would accumulate files.
+/// Maximum number of runs per container whose logs are kept, however small they are. Otherwise a
+/// container in a restart loop would accumulate files.
 const RUNS_MAX: usize = 256;
 const BLOCK: u64 = 512;
 
@@ -57,8 +57,8 @@ pub(super) fn first_record_boundary(file: &File) -> io::Result<u64> {
     if file.read_at(&mut first, 0)? == 0 || first != [0] {
         return Ok(0);
     }
-    // The punched hole may end inside the file's first block. `SEEK_DATA` then reports that whole
-    // block as data.
+    // Search from at least offset 1. If the trimmed range ends inside the file's first block,
+    // `SEEK_DATA` reports that whole block as data and returns 0.
     let data = seek(file, SeekFrom::Data(0)).unwrap_or(0).max(1);
     file::next_record_boundary(file, data)
 }

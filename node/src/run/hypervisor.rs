@@ -102,8 +102,8 @@ fn clones(settings: &Settings, metrics: CloneMetrics) -> ClonesOptions {
     }
 }
 
-/// Prepares the hypervisor for the kinds of VM that run on the hosts whose leases this node
-/// watches.
+/// Notifies the hypervisor of the VM types that run on the hosts whose leases this node watches, so
+/// that it is ready to start them if those hosts fail.
 pub(super) async fn prepare_for_failover(
     mut contact: watch::Receiver<LeaderContact>,
     hypervisor: Arc<dyn Hypervisor>,

@@ -37,7 +37,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Interval between collections of the host facts.
+/// Interval at which the host's capacity and capabilities are collected again for the leader.
 const FACTS_PERIOD: Duration = Duration::from_secs(10);
 
 /// Runs the node until `shutdown` completes. Call it inside an actix system.
@@ -76,7 +76,8 @@ pub async fn run_with(
     tracing::info!(host = %settings.host, name, metrics = %address, "node starting");
 
     let (mut registrar, datastores) = Registrar::new(&settings);
-    // Survey the datastores before adopting any run, because runs are stored on datastores.
+    // Check which datastores are reachable before adopting any running VM, because a run's files
+    // are stored on datastores.
     let registrar = blocking(move || {
         registrar.survey();
         registrar
@@ -154,7 +155,8 @@ pub async fn run_with(
         networks: networks.clone(),
         guard: safeguards.clone(),
     };
-    // Wait for the switch first, or the cell would treat this host as having no network support.
+    // Wait for the switch before collecting the host facts, or the node would register with the
+    // cell as having no network support.
     networks.wait_for_switch().await;
     let mut labelled = settings.clone();
     labelled.labels.extend(hypervisor.cpu_labels());
@@ -336,8 +338,8 @@ async fn keep_gathering(
         (collector, facts) = gather(collector).await;
         match facts {
             Ok(facts) => {
-                // If the mailbox is full, drop these host facts. The mailbox will have drained when
-                // they are next collected.
+                // If the session's mailbox is full, these host facts are dropped. They are
+                // collected and sent again in the next period.
                 session.post(FactsGathered(Box::new(facts)));
             }
             Err(error) => tracing::error!(%error, "cannot collect host facts"),
@@ -351,7 +353,8 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
         Ok(done) => done,
         Err(error) => match error.try_into_panic() {
             Ok(panic) => std::panic::resume_unwind(panic),
-            // Only a runtime shutdown cancels the task, and that also drops this future.
+            // The blocking task is cancelled only when the runtime shuts down. That also drops this
+            // future, so waiting forever is safe.
             Err(_) => std::future::pending().await,
         },
     }

@@ -17,7 +17,7 @@ pub const TERMS: StateFile<WatchTerms> = StateFile::new("terms", Format(0x4e07))
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LeaderContact {
     pub has_leader: bool,
-    /// The leases that the leader of the current session wants watched.
+    /// The other hosts' datastore leases that the current leader has asked this host to watch.
     pub watch: Option<Arc<LeaseWatch>>,
     /// The lease duration and probe addresses last received from a leader. They survive the end of
     /// a session and a node restart.
@@ -34,8 +34,9 @@ pub struct WatchTerms {
     pub landmarks: Vec<String>,
 }
 
-/// Observations of other hosts' leases, or resource usage, to send to the leader. Until the leader
-/// has sent a [`LeaseWatch`], they are dropped and not queued, because newer observations follow.
+/// Observations of other hosts' leases, or resource usage, to send to the leader. They are dropped
+/// until the leader has sent a [`LeaseWatch`]. Queueing is pointless, because newer observations
+/// follow.
 #[derive(Debug, Message)]
 #[rtype(result = "()")]
 pub struct SendObservations(pub FromNode);

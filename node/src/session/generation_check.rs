@@ -15,7 +15,8 @@ use berth_wire::codec;
 use berth_wire::planted::{self, Bug};
 use serde::{Deserialize, Serialize};
 
-/// The highest applied generation, and the cell it came from.
+/// The highest assignment generation that this node has applied, and the cell and incarnation that
+/// sent it. Older assignments are rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GenerationFloor {
     pub cell: CellId,
@@ -23,12 +24,12 @@ pub struct GenerationFloor {
     pub generation: Generation,
 }
 
-/// The state of the generation check.
+/// Checks each assignment's generation (sequence number), so that stale assignments are rejected.
 #[derive(Debug, Default)]
 pub struct GenerationCheck {
     floor: Option<GenerationFloor>,
     held: Option<Assignment>,
-    /// The roll call answer has not been committed yet.
+    /// Whether this host's answer to the cell's roll call has yet to be committed to the Raft log.
     roll_call_pending: bool,
 }
 
@@ -37,10 +38,11 @@ pub struct GenerationCheck {
 pub enum WelcomeOutcome {
     /// The leader's cell and incarnation already know this host's runs.
     Known,
-    /// The leader needs a roll call answer before its assignments can be applied.
+    /// The leader's cell does not know this host's runs. The host must report them in a roll call
+    /// before it applies any assignment.
     Anew,
-    /// The leader belongs to an earlier incarnation of the cell, so its assignments must not be
-    /// applied.
+    /// The leader belongs to an earlier incarnation of the cell (from before a restore or
+    /// recovery), so its assignments must not be applied.
     Past,
 }
 
@@ -49,11 +51,14 @@ pub enum WelcomeOutcome {
 pub enum AssignmentVerdict {
     /// The update is accepted. Holds the resulting assignment.
     Obey(Assignment),
-    /// The update is older than the highest generation applied, so it came from a deposed leader.
+    /// The assignment update has a lower generation than one already applied, so it came from a
+    /// deposed leader.
     Older { floor: Generation },
-    /// The update does not match the current assignment. Request the full assignment.
+    /// The incremental update does not apply to the assignment that this node holds, so the node
+    /// must request the full assignment.
     WholeWanted { reason: String },
-    /// The roll call answer has not been committed yet.
+    /// The assignment is ignored, because this host's roll call answer has not been committed to
+    /// the Raft log yet.
     Untold,
 }
 
@@ -66,22 +71,24 @@ impl GenerationCheck {
         self.held.as_ref().map(|assignment| assignment.generation)
     }
 
-    /// Returns the highest applied generation, to be saved on disk. `None` while the roll call
-    /// answer is uncommitted.
+    /// Returns the highest assignment generation applied, to be saved on disk. `None` until a
+    /// pending roll call answer is committed to the Raft log.
     pub fn floor(&self) -> Option<GenerationFloor> {
         self.floor.filter(|_| !self.roll_call_pending)
     }
 
-    /// Checks a leader's welcome. Generations restart from 0 in a different cell or a later
-    /// incarnation.
+    /// Compares the cell and incarnation in a leader's `Welcome` message with those of the last
+    /// applied assignment. For a different cell or a later incarnation, assignment generations
+    /// restart from 0.
     pub fn welcomed(&mut self, cell: CellId, incarnation: Incarnation) -> WelcomeOutcome {
         match self.floor {
             Some(floor) if floor.cell == cell && floor.incarnation > incarnation => {
                 return WelcomeOutcome::Past;
             }
             Some(floor) if floor.cell == cell && floor.incarnation == incarnation => {}
-            // Cells created by the first release started at incarnation 0. A new host has no runs
-            // to report to them.
+            // Skip the roll call if this host has never applied an assignment and the cell is at
+            // incarnation 0, as cells created by berth's first release are. A new host has no runs
+            // to report.
             None if incarnation == Incarnation(0) => self.reset(cell, incarnation, false),
             Some(_) | None => self.reset(cell, incarnation, true),
         }
@@ -212,8 +219,8 @@ mod tests {
         assert_eq!((check.held(), check.floor()), (None, None));
         let first = update(None, &assignment(2, &[]));
         assert_eq!(check.update(&first), AssignmentVerdict::Untold);
-        // A node that restarts at this point loads the generation floor that it saved before the
-        // new incarnation.
+        // A node that restarts before its roll call answer is committed loads its state from the
+        // old incarnation, and so must answer the roll call again.
         let mut restarted = GenerationCheck::new(before);
         assert_eq!(restarted.welcomed(CELL, Incarnation(1)), WelcomeOutcome::Anew);
         check.roll_call_committed();

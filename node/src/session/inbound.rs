@@ -29,8 +29,9 @@ impl Session {
                         .reconnect("welcomed by an earlier incarnation of the cell", context);
                 }
                 let beat_ms = u64::try_from(HEARTBEAT.as_millis()).unwrap_or(u64::MAX);
-                // Use half of the leader's timeout, so that this node reaches a new leader before
-                // that leader declares it unresponsive.
+                // Give up on a silent leader after half of the time in which a leader declares a
+                // node unresponsive. This node then reaches a new leader before that timeout
+                // expires.
                 let missed_heartbeats_max =
                     (silent_after_ms / 2 / beat_ms).max(MISSED_HEARTBEATS_MIN);
                 self.route.welcomed(*replica);
@@ -92,7 +93,8 @@ impl Session {
         }
     }
 
-    /// The cell has recorded this host's runs, so its assignments can be applied.
+    /// Handles the commit of this host's roll call answer: the cell has recorded the host's runs,
+    /// so assignments can be applied.
     fn roll_call_committed(&mut self) {
         self.generation_check.roll_call_committed();
         self.save_floor();
@@ -146,8 +148,8 @@ impl Session {
         }
     }
 
-    /// Applies a new scheduler list. The leader sends it when the schedulers or the revocations
-    /// change, or after this node was disconnected.
+    /// Applies a new scheduler list. The leader sends it when the schedulers or the certificate
+    /// revocations change, or after this node was disconnected.
     fn update_schedulers(&mut self, schedulers: Schedulers) {
         if self.dependencies.heard.as_ref().is_some_and(|known| !schedulers.follows(known)) {
             return;

@@ -58,9 +58,11 @@ pub use crate::compat::in_session::*;
 
 const MAILBOX: usize = 1024;
 const HEARTBEAT: Duration = Duration::from_secs(1);
-/// Timeout from registration to the leader's welcome. After it, the node tries the next replica.
+/// Time that the node waits for the leader's `Welcome` message after registering. On timeout it
+/// tries the next scheduler replica.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(10);
-/// Number of heartbeats after which an uncommitted report is resent on the same connection.
+/// Number of heartbeats after which a report that the leader has not acknowledged as committed is
+/// resent on the same connection.
 const REPORT_TIMEOUT_BEATS: u32 = 10;
 
 /// The parts of the node that the session depends on.
@@ -77,12 +79,13 @@ pub struct SessionContext {
     /// Publishes whether there is a leader, and which leases the leader wants watched.
     pub contact: watch::Sender<LeaderContact>,
     pub agent: Mailbox<AgentOrders>,
-    /// Receives the network directory and the schedulers' addresses.
+    /// The host's network state, to which the session passes network updates from the leader and
+    /// the schedulers' addresses.
     pub networks: Networks,
     pub metrics: NodeMetrics,
 }
 
-/// Facts from the agent, to be reported to the leader.
+/// Facts (VM events such as starts and exits) from the agent, to be reported to the leader.
 #[derive(Debug, Message)]
 #[rtype(result = "()")]
 pub struct Report(pub Vec<Fact>);
@@ -124,12 +127,14 @@ pub struct Session {
     /// Whether an assignment has been applied in this session.
     assigned: bool,
     beats_without_commit: u32,
-    /// Reason for requesting the full assignment at the next heartbeat. The delay gives a new
-    /// leader time to catch up.
+    /// If set, the next heartbeat requests the full assignment, with this reason. Waiting for the
+    /// heartbeat gives a new leader, whose assignment was outdated, time to catch up.
     resync_reason: Option<String>,
-    /// Sequence number of the last fact of the roll call answer.
+    /// Outbox sequence number of the last fact in this host's answer to a roll call. The answer is
+    /// committed once this fact is.
     roll_call_last_fact: Option<u64>,
-    /// An assignment arrived before the roll call answer was committed, and was ignored.
+    /// Whether an assignment was ignored because it arrived before this host's roll call answer was
+    /// committed to the Raft log.
     has_ignored_assignment: bool,
 }
 
@@ -282,8 +287,8 @@ impl Session {
             &mut self.state
         {
             if sequence.saturating_sub(*answered) >= *missed_heartbeats_max {
-                // The leader may be frozen or partitioned, in which case the connection would never
-                // report an error.
+                // Too many heartbeats are unanswered. Reconnect, because the connection to a hung
+                // or partitioned leader would never report an error.
                 return self.reconnect("the leader is unresponsive", context);
             }
             *sequence += 1;

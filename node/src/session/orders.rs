@@ -9,8 +9,8 @@ use std::sync::Arc;
 #[derive(Clone, Debug, Message)]
 #[rtype(result = "()")]
 pub enum AgentOrders {
-    /// Apply this assignment. `first` marks the first assignment of a session, after which earlier
-    /// facts may be reported again.
+    /// Apply this assignment. `first` is set for the first assignment of a session. The agent then
+    /// repeats its earlier reports, which a new leader may lack.
     Obey { assignment: Arc<Assignment>, first: bool },
     /// The node has no leader. The agent must not start or stop any VM.
     SessionLost,
@@ -19,7 +19,8 @@ pub enum AgentOrders {
     AnswerRoll,
 }
 
-/// The newest orders, held while the agent's mailbox is full.
+/// The latest message for the agent, if it could not be delivered because the agent's mailbox was
+/// full.
 #[derive(Debug, Default)]
 pub(super) struct PendingOrders(Option<AgentOrders>);
 

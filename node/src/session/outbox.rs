@@ -18,11 +18,13 @@ const FACTS_MAX: usize = 256;
 pub struct Outbox {
     /// Uncommitted facts, starting at number `committed + 1`.
     pending: VecDeque<Fact>,
-    /// Number of the last fact that is committed to the log.
+    /// Sequence number of the last fact that the leader has acknowledged as committed to the Raft
+    /// log.
     committed: u64,
     /// Number of facts in `pending` that were sent in this session.
     sent: usize,
-    /// Number of the last fact of each in-flight report, oldest first.
+    /// For each sent but unacknowledged report, the sequence number of its last fact. Oldest report
+    /// first.
     in_flight: VecDeque<u64>,
 }
 
@@ -58,7 +60,8 @@ impl Outbox {
     pub fn acknowledge(&mut self, last: u64) -> usize {
         let newly_committed =
             usize::try_from(last.saturating_sub(self.committed)).unwrap_or(usize::MAX);
-        // Acknowledging a fact that was never sent is a peer error, so ignore it.
+        // Ignore an acknowledgement that covers facts which were never sent. It is an error of the
+        // leader.
         if newly_committed > self.sent {
             return 0;
         }
@@ -156,8 +159,8 @@ mod tests {
             let (mut outbox, mut posted) = (Outbox::default(), 0_u64);
             let mut wire: VecDeque<Report> = VecDeque::new();
             let mut log: Vec<Fact> = Vec::new();
-            // Duplicates are harmless, but gaps are not. The log appends only the new facts of a
-            // report.
+            // Simulates committing a report to the Raft log: skips facts that the log already has,
+            // and panics if earlier facts are missing.
             let take = |log: &mut Vec<Fact>, report: &Report| {
                 let first = report.last - report.facts.len() as u64;
                 assert!(first <= log.len() as u64, "gap before {report:?}");

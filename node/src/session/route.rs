@@ -30,11 +30,12 @@ pub struct DialSchedule {
     /// Index of the replica to dial first, until the first session is established.
     start: usize,
     leader_hint: Option<u64>,
-    /// Whether the last attempt followed a leader hint.
+    /// Whether the last connection attempt dialled only the replica that a follower had named as
+    /// the leader.
     followed_hint: bool,
     /// The leader of the most recent session.
     last_leader: Option<u64>,
-    /// Number of attempts since the last welcome.
+    /// Number of connection attempts since a leader last accepted this node.
     attempts: usize,
 }
 
@@ -98,8 +99,8 @@ impl DialSchedule {
         DialAttempt { replicas, wait }
     }
 
-    /// Records that `replica` responded. If all replicas were dialled, the next attempt starts with
-    /// the replica after it.
+    /// Records that `replica` responded. Unless the attempt dialled only a hinted leader, the next
+    /// attempt starts with the following replica in the dialling order.
     pub fn answered(&mut self, replica: u64) {
         let position = self.order.iter().position(|(id, _)| *id == replica);
         if let Some(position) = position.filter(|_| !self.followed_hint) {
@@ -226,7 +227,8 @@ mod tests {
             let (replica, _, wait) = answer(&mut route);
             assert!(wait.is_zero());
             dialled.push(replica);
-            // The followers have not yet noticed that the leader is down.
+            // The followers still redirect to replica 2, because they have not yet noticed that
+            // this leader is down.
             route.redirected(Some(2));
         }
         assert_eq!(dialled, [3, 1, 2]);

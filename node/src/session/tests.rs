@@ -245,8 +245,8 @@ async fn unresponsive_scheduler_does_not_block_dialling_others() {
     let _node = fixture.node();
     let answered = async {
         loop {
-            // No replica responds until all have been dialled. The node must then still be waiting
-            // on the first connection.
+            // Hold every connection without responding until the node has dialled all replicas. The
+            // handshake on the first connection must then still succeed.
             let dialled = fixture.listeners.iter().map(|listener| Box::pin(listener.accept()));
             let (first, _, others) = select_all(dialled).await;
             let _silent = join_all(others).await;
@@ -470,7 +470,7 @@ async fn restored_cell_gets_roll_call_answer_before_assignments_apply() {
     link.send(&full_assignment).await.unwrap();
     assert_eq!(next(&mut link).await, FromNode::Obeyed { generation: Generation(3) });
     drop(link);
-    // A stale leader from before the restore.
+    // The node reconnects to a stale leader, whose incarnation predates the cell's restore.
     let (mut link, _) = fixture.accept_node(1).await;
     link.send(&welcome(Incarnation(0))).await.unwrap();
     assert_eq!(

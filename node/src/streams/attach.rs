@@ -80,8 +80,8 @@ fn input(
     }
 }
 
-/// Sends output until the run ends. If the run migrates, returns the redirect message for the
-/// client.
+/// Sends the run's output to the client until the run ends. If the run migrates, returns the
+/// message that redirects the client to the new host.
 async fn pump_output(
     sender: &mut LinkSender,
     mut reader: Reader,
@@ -104,8 +104,8 @@ async fn pump_input(
     run: Option<&VmHandle>,
     input: Option<&VmHandle>,
 ) -> Result<Vec<ToNode>, StreamEnd> {
-    // After a migration, always hand a received EOF back to the client: the EOF may not have
-    // reached the guest, and sending it twice is harmless.
+    // Remember the client's stdin EOF. If the run migrates, the EOF is always returned to the
+    // client for resending: it may not have reached the guest, and a duplicate is harmless.
     let mut eof = None;
     loop {
         let received = tokio::select! {
@@ -161,8 +161,8 @@ async fn write(run: &VmHandle, mut rest: Bytes) -> Option<Vec<u8>> {
     None
 }
 
-/// Sends the redirect, then returns to the client all input that it sends until it has processed
-/// the redirect.
+/// Sends the client the redirect to the run's new host. Then sends back the `undelivered` stdin,
+/// and any more that arrives before the client disconnects, so that the client can resend it there.
 pub async fn return_unread_stdin(
     sender: &mut LinkSender,
     receiver: &mut LinkReceiver,
@@ -181,8 +181,8 @@ pub async fn return_unread_stdin(
 
 /// Closes the stdin of a process whose client has disconnected.
 async fn close_stdin(run: &VmHandle) {
-    // Do not wait indefinitely: input queued by other clients can block the close while the process
-    // is not reading.
+    // Limit the wait for stdin to close. While the process is not reading, input queued by other
+    // clients can block the close indefinitely.
     let closing = unless_gone(run.close_stdin(), std::future::ready(()));
     if let Some(Err(error)) = closing.await {
         tracing::debug!(error = with_causes(&error), "cannot close stdin");

@@ -46,8 +46,8 @@ pub async fn resize(
     Ok(())
 }
 
-/// Responds once the run's frozen state equals `frozen`. The change itself is ordered through the
-/// assignment.
+/// Responds once the run's frozen state equals `frozen`. Only waits: the order to freeze or thaw
+/// arrives separately, in the leader's assignment.
 pub async fn await_frozen(
     link: Link,
     context: &StreamContext,
@@ -63,7 +63,8 @@ pub async fn await_frozen(
     Ok(())
 }
 
-/// Like [`await_frozen`], but waits for the run's networks.
+/// Responds once the run's NICs match `networks`. Only waits: the order to change them arrives
+/// separately, in the leader's assignment.
 pub async fn await_nics(
     link: Link,
     context: &StreamContext,

@@ -1,4 +1,5 @@
-//! Acquires a slot for a request, counts it and passes it to its handler.
+//! Checks a stream request against the limit on concurrent streams, counts it in the metrics and
+//! passes it to its handler.
 
 use super::exec::Execs;
 use super::{

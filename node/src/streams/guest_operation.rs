@@ -21,7 +21,8 @@ use std::time::Duration;
 
 /// The size limit of a guest operation's error message.
 const MESSAGE_MAX: usize = 4096;
-/// Maximum time for which a container stays frozen while its client accepts no data.
+/// Maximum time for which a container stays frozen for a guest operation while the operation's
+/// client reads no data.
 const HALTED_TIMEOUT: Duration = Duration::from_secs(20);
 const MOVED: &str =
     "the container has moved to another host during the operation, which is incomplete; try again";
@@ -37,8 +38,8 @@ pub async fn serve(
     let started = async {
         let located = locate(context, container, epoch).await?;
         let run = located.run.ok_or(StreamRefusal::NotHere(container))?;
-        // Wait briefly for a newly arrived run to be adopted. On timeout, the exec reports the
-        // error.
+        // Wait briefly until the node has finished adopting the run's VM. On timeout, the `exec`
+        // call below reports the error.
         let _ = tokio::time::timeout(
             PROPAGATION_TIMEOUT,
             run.phase().wait_for(|phase| *phase != VmPhase::Adopting),
@@ -103,7 +104,8 @@ pub async fn serve_halted(
     Ok(())
 }
 
-/// Runs the operation in an inspection VM, which is booted if none is running.
+/// Runs the operation on a stopped container's files, in a temporary inspection VM. That VM is
+/// booted if none is running.
 pub async fn serve_offline(
     link: Link,
     context: &StreamContext,

@@ -23,10 +23,11 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 pub const KIND: &str = "migration";
-/// Delay between attempts to reach the target. The source gives up after `UNREACHABLE_TIMEOUT`.
+/// Delay between attempts to connect to a migration's target host. The source host gives up after
+/// `UNREACHABLE_TIMEOUT`.
 const RETRY: Duration = Duration::from_millis(250);
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time allowed for the final messages to be delivered.
+/// Time allowed for a migration's final messages to be delivered between the two hosts.
 const LINGER: Duration = Duration::from_secs(5);
 
 /// Dials the target of each outgoing migration, for the node's lifetime.
@@ -78,7 +79,8 @@ pub async fn serve(
                 () = channel.conduit.sender.closed() => Ok(()),
                 transferred = image_transfer::for_migration(context, image) => transferred,
             };
-            // Pass the failure to the run, which reports it to the source.
+            // If copying the image failed, pass the error to the local run's actor, which reports
+            // it to the source host.
             if let Err(reason) = transferred {
                 drop(channel.conduit.sender.send(Handover::GivenUp(reason)).await);
             }
@@ -120,8 +122,8 @@ async fn dial(
     }
 }
 
-/// Relays messages until both sides have finished. `outgoing_execs` is awaited only after the run
-/// has been paused.
+/// Relays migration messages between the local run's actor and the other host, until both have
+/// finished. `outgoing_execs` is awaited only after the run has been paused.
 async fn relay(
     link: Link,
     channel_end: ChannelEnd,
@@ -157,8 +159,9 @@ async fn relay(
         let reason = loop {
             match receiver.receive::<Handover>().await {
                 Ok(Some(Handover::Exec(moved))) => on_incoming_exec(*moved),
-                // Keep reading even if the run has stopped receiving. Unread data would cause a TCP
-                // reset, which could discard the final messages.
+                // Keep reading from the other host even if the local run no longer accepts
+                // messages. Closing with unread data would cause a TCP reset, which could discard
+                // the migration's final messages.
                 Ok(Some(message)) => drop(to_run.send(message).await),
                 Ok(None) => break "the other host closed the connection".to_owned(),
                 Err(error) => {

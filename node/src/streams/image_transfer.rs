@@ -28,8 +28,8 @@ use tokio::sync::mpsc;
 
 /// Maximum number of archive chunks in flight between two datastores of this host.
 const CHUNKS_IN_FLIGHT: usize = 8;
-/// The transfer fails if the source host sends nothing for this long, because other requests wait
-/// for the same copy.
+/// An image transfer fails if the source host sends nothing for this long. Without a limit, it
+/// would also block other requests for the same image.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub async fn serve(

@@ -97,8 +97,9 @@ pub async fn pull(
         Ok(Err(TransferError::Registry(error))) => {
             let (kind, reason) = error.for_client(&repository, &reference);
             tracing::warn!(image = reference, reason, "image pull failed");
-            // Do not report this as an authentication error. The client would prompt for a
-            // password, which it never does for a pull from Docker Engine.
+            // Do not report a registry's `Unauthorized` as an authentication error. The Docker
+            // client would then prompt for a password, which it never does when it pulls through
+            // Docker Engine.
             let kind = match kind {
                 RegistryErrorKind::Unauthorized => RegistryErrorKind::Other,
                 RegistryErrorKind::Missing

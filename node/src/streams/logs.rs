@@ -15,8 +15,8 @@ use berth_node_base::error_chain::with_causes;
 use berth_wire::link::{Link, LinkReceiver, LinkSender};
 use std::time::Duration;
 
-/// Interval for checking whether a reader of a migrated run has finished skipping lines, so that
-/// its client can be redirected.
+/// After a run has migrated, a client that follows its log is redirected only once the lines before
+/// the requested tail have been skipped. This is the interval for checking that.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Streams logs to a client. With `from`, only the request's last run is read, starting at that
@@ -30,7 +30,8 @@ pub async fn serve(
     from: Option<u64>,
 ) -> Result<(), StreamRefusal> {
     let located = match from {
-        // The client was redirected here, so wait for the run to arrive.
+        // An offset means that the client was redirected to this host after a migration, so wait
+        // for the run to arrive.
         Some(_) => locate(context, container, request.epoch).await.ok(),
         None => context.agent.ask(Locate(container)).await.flatten(),
     };
@@ -52,8 +53,8 @@ pub async fn serve(
         Ok(logs) => logs,
         Err(error) => return refuse(link, StreamRefusal::Other(with_causes(&error))).await,
     };
-    // If a full datastore prevented writing the exit file, only the run's own node knows that the
-    // run has ended.
+    // Also end the log when the agent's in-memory state shows that the run has ended, because a
+    // full datastore may have prevented writing the exit file.
     if let Some(located) = located {
         logs.end_with(&located.readers());
     }

@@ -60,8 +60,9 @@ use tokio::sync::watch;
 pub use crate::compat::in_streams::*;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a request waits for cell state to reach this node. A scheduler may learn of a run's
-/// start before this node does, or may connect before this node knows it as a replica.
+/// How long a stream request waits for recent cell state to reach this node. A scheduler may learn
+/// of a run's start before this node does, or may connect before this node has it in the list of
+/// replicas.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// A client that accepts no data for this long counts as disconnected.
 const SEND_TIMEOUT: Duration = Duration::from_secs(300);
@@ -88,7 +89,8 @@ pub struct StreamContext {
     /// Path of `qemu-img`.
     pub image_tool: PathBuf,
     pub backups: BackupStores,
-    /// Migration channels that wait for the stream thread to connect them.
+    /// Live migration channels that are waiting for the stream thread to connect them to the other
+    /// host.
     pub passages: MigrationChannels,
 }
 
@@ -99,7 +101,8 @@ pub(crate) enum StreamEnd {
     Failed(String),
     /// An image registry rejected the request.
     RegistryRefused(RegistryErrorKind, String),
-    /// The run has migrated to this host ID, where its output continues at this offset.
+    /// The run has migrated. Holds the new host, and the log offset at which the client resumes
+    /// reading there.
     Moved(HostId, u64),
     /// The client disconnected or the connection failed, so no final message is sent.
     Gone,
@@ -215,7 +218,8 @@ async fn close(mut sender: LinkSender, close: StreamEnd) {
         StreamEnd::Gone => return,
     };
     if send(&mut sender, &last).await.is_ok() {
-        // The client has the final message, so a failure to close does not matter.
+        // The stream's final message has already been sent, so a failure to close the connection
+        // does not matter.
         let _ = tokio::time::timeout(REQUEST_TIMEOUT, sender.close()).await;
     }
 }

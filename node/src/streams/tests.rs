@@ -401,8 +401,8 @@ async fn only_current_replicas_are_served_despite_valid_certificate() {
     host.schedulers.send_replace(BTreeSet::from([1, 4]));
     joined.accepted().await;
     host.schedulers.send_replace(BTreeSet::from([1]));
-    // Drop the sender, as the session's end would, so that the node does not wait for another
-    // update.
+    // Drop the replica list's sender, as the end of the session would. The node then refuses the
+    // removed scheduler at once instead of waiting for another list.
     host.schedulers = watch::Sender::new(BTreeSet::new());
     let mut removed = host.ask_by(Role::Scheduler, "4", load()).await;
     let refusal = StreamRefusal::UnknownScheduler("4".to_owned());

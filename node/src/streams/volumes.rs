@@ -20,7 +20,8 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The timeout for a request that only checks a volume. Container starts wait longer.
+/// Timeout for contacting an NFS server in a request that only checks a volume. A container start
+/// uses a longer timeout.
 const NFS_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub async fn serve(
@@ -31,7 +32,8 @@ pub async fn serve(
     request: VolumeStreamRequest,
 ) -> Result<(), StreamRefusal> {
     match (request, reachable_datastore(context, datastore)) {
-        // A job resolves its own datastores: it may need a different datastore, or none.
+        // Run a volume job even if the request's datastore is unreachable. The job looks up the
+        // datastores that it needs, which may be others or none.
         (VolumeStreamRequest::Work { volume, holder }, _) => {
             work(link, context, *volume, holder).await
         }
@@ -96,7 +98,8 @@ async fn work(
     let (client, mut progress, leave) = JobClient::new();
     let working = async {
         let report = volume_jobs::execute(context, volume, holder, &client).await;
-        // Dropping the client also ends the progress reports.
+        // Dropping the `JobClient` closes the progress channel, which ends the `reporting` loop
+        // below.
         drop(client);
         report
     };
@@ -150,7 +153,8 @@ async fn find(
                 }
                 volume.snapshots = snapshots;
             }
-            // The report of the volume's next job will include the snapshots.
+            // Only log the failure: the cell learns the volume's snapshots from the report of its
+            // next job.
             Err(error) => tracing::warn!(volume = %volume.id, %error,
                 "cannot list the snapshots of a volume"),
         }

@@ -21,7 +21,7 @@ const WANTED_FILE: &str = "wanted";
 /// Interval at which an inspecting host refreshes its marker.
 pub const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The marker of an inspection in progress.
+/// The marker file that shows other hosts that this host is inspecting a stopped container's disk.
 pub struct InspectionMarker {
     home: PathBuf,
     token: String,
@@ -32,8 +32,8 @@ impl InspectionMarker {
     /// Starts an inspection. `home` is the container VM's directory. This and all other methods
     /// here block.
     pub fn begin(home: &Path) -> InspectionMarker {
-        // An inspection starts only when nothing runs, so any existing claim is from a host that
-        // died while waiting.
+        // Remove any claim file. An inspection starts only while the container is not running, so a
+        // claim must be from a host that died while waiting for the disk.
         let _ = fs::remove_file(home.join(WANTED_FILE));
         InspectionMarker {
             home: home.to_owned(),
@@ -45,8 +45,8 @@ impl InspectionMarker {
     /// Refreshes the marker. Returns whether another host has claimed the disk.
     pub fn refresh(&mut self) -> bool {
         self.counter += 1;
-        // If the write fails, a waiting host assumes that the inspection is gone and relies on its
-        // own timeout.
+        // If writing the marker fails, a host that waits for the disk assumes that no inspection is
+        // in progress, and waits only until its own timeout.
         let _ =
             fs::write(self.home.join(INSPECTED_FILE), format!("{} {}\n", self.token, self.counter));
         self.home.join(WANTED_FILE).exists()
@@ -55,12 +55,14 @@ impl InspectionMarker {
 
 impl Drop for InspectionMarker {
     fn drop(&mut self) {
-        // A leftover marker is harmless, because it stops changing.
+        // Ignore errors: a leftover inspection marker is harmless, because other hosts heed it only
+        // while its counter changes.
         let _ = fs::remove_file(self.home.join(INSPECTED_FILE));
     }
 }
 
-/// The claim of a host that waits for a disk.
+/// A claim file, with which a host that wants to start a container asks another host to end its
+/// inspection of the disk.
 pub struct DiskClaim {
     home: PathBuf,
     last_marker: Option<Vec<u8>>,
@@ -74,7 +76,8 @@ impl DiskClaim {
     /// Writes the claim. Returns whether an inspection has refreshed its marker since the previous
     /// call.
     pub fn renew(&mut self) -> bool {
-        // If the write fails, the inspection just ends at its normal time.
+        // If writing the claim fails, the other host's inspection is not cut short, and ends at its
+        // normal time.
         let _ = fs::write(self.home.join(WANTED_FILE), "");
         let marker = read_bounded(&self.home.join(INSPECTED_FILE)).ok();
         let has_changed = marker.is_some() && marker != self.last_marker;

@@ -18,8 +18,8 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use tokio::sync::{mpsc, oneshot, watch};
 
-/// Queue capacity per exec. Exceeds the number of messages that a well-behaved agent can send
-/// within its credit.
+/// Capacity of each exec's queue of messages from the guest agent. Exceeds the number of messages
+/// that a well-behaved agent can send within its flow control window.
 const MESSAGES: usize = 2 * (OUTPUT_WINDOW / output_cost(0)) as usize;
 
 /// An exec process in the container: its control handle, its stdin and its events.
@@ -52,22 +52,22 @@ pub struct ExecStdin {
 pub struct ExecEvents {
     handle: ExecHandle,
     messages: mpsc::Receiver<FromExec>,
-    /// Flow-control credit used by the output consumed so far. `granted` is the total credit given
-    /// to the agent.
+    /// Flow control cost of the exec's output that has been read so far. `granted` is the total
+    /// cost up to which the guest agent may send output.
     consumed: u64,
     granted: u64,
     is_cut: bool,
 }
 
 impl VmHandle {
-    /// Starts a guest operation, or an exec that does not follow the run in a migration. `start`
-    /// selects which.
+    /// Starts a guest operation (such as listing or copying files), or an exec that is dropped if
+    /// the run migrates. The message `start` determines which.
     pub async fn exec(&self, start: ToExec) -> Result<Exec, VmError> {
         self.exec_as(None, start, |_| ()).await
     }
 
-    /// Starts an exec. An exec with a `name` follows the run in a migration. `on_handle` receives
-    /// the handle before the request is sent to the agent.
+    /// Starts an exec. If it has a `name`, it survives a migration of the run. `on_handle` receives
+    /// the exec's handle before the request is sent to the guest agent.
     pub async fn exec_as(
         &self,
         name: Option<ExecId>,
@@ -117,7 +117,8 @@ async fn send_exactly_once(
         .map_err(|_| VmError::Ended)?;
     let is_taken = tokio::select! {
         answer = &mut was_taken => answer.is_ok(),
-        // A request sent just as the link closes may stay in the queue unanswered.
+        // Also stop waiting when the guest link closes, because a request sent at that moment may
+        // stay in its queue and never be acknowledged.
         () = requests.closed() => was_taken.try_recv().is_ok(),
     };
     is_taken.then_some(()).ok_or(VmError::Ended)
@@ -189,7 +190,8 @@ impl ExecEvents {
     pub async fn next(&mut self) -> Option<FromExec> {
         if self.consumed + OUTPUT_WINDOW >= self.granted + OUTPUT_WINDOW / 2 {
             self.granted = self.consumed + OUTPUT_WINDOW;
-            // Ignore the error: if the VM is gone, its last messages must still be delivered.
+            // Ignore a failure to grant more output credit: if the VM is gone, the exec's queued
+            // messages must still be returned below.
             let _ = self.handle.send(ToExec::OutputCredit { upto: self.granted }).await;
         }
         let message = self.messages.recv().await;
@@ -207,7 +209,7 @@ impl ExecEvents {
     }
 }
 
-/// The sending side for the messages about one exec.
+/// The guest link's end of an exec, into which it delivers the guest agent's messages.
 #[derive(Debug)]
 pub struct ExecSink {
     channel_state: ExecChannelState,
@@ -216,10 +218,11 @@ pub struct ExecSink {
     status: watch::Sender<ExecStatus>,
 }
 
-/// The receiving side for the messages about one exec.
+/// The consumer's end of an exec, from which it receives the guest agent's messages.
 #[derive(Debug)]
 pub struct ExecReceivers {
-    /// The channel state from which this exec starts or resumes.
+    /// The exec's flow control counters and status at its start, or at the point where it resumes
+    /// after a migration.
     pub from: ExecChannelState,
     pub messages: mpsc::Receiver<FromExec>,
     stdin_upto: watch::Receiver<u64>,
@@ -227,7 +230,7 @@ pub struct ExecReceivers {
 }
 
 impl ExecSink {
-    /// Creates both ends for an exec that has not been started.
+    /// Creates the sink and the receivers for an exec that has not been started.
     pub fn new(number: u32, exec: Option<ExecId>) -> (ExecSink, ExecReceivers) {
         let (stdin_upto, output_upto) = (STDIN_WINDOW, OUTPUT_WINDOW);
         ExecSink::of(ExecChannelState {
@@ -239,8 +242,8 @@ impl ExecSink {
         })
     }
 
-    /// Creates both ends from a saved channel state. Repeats the `Started` message if the process
-    /// has started.
+    /// Creates the sink and the receivers for an exec from its saved state, as after a migration.
+    /// Repeats the `Started` message if the process has started.
     pub fn of(channel_state: ExecChannelState) -> (ExecSink, ExecReceivers) {
         let (message_sender, messages) = mpsc::channel(MESSAGES);
         let (credit, stdin_upto) = watch::channel(channel_state.stdin_upto);

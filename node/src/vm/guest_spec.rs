@@ -88,9 +88,9 @@ fn dns_options(spec: &ContainerSpec, attachments: &Attachments) -> Vec<String> {
     options
 }
 
-/// Returns the guest's name servers. A berth gateway resolves container names and forwards other
-/// queries, except to servers that only the guest can reach. A guest with only external networks
-/// has no such gateway.
+/// Returns the guest's name servers. These are the gateway of a berth network, which resolves
+/// container names and forwards other queries, and any configured servers that only the guest can
+/// reach. A guest with only external networks has no such gateway.
 fn name_servers(spec: &ContainerSpec, attachments: &Attachments) -> Vec<IpAddr> {
     let networks = || attachments.nics.iter().filter_map(|nic| nic.found.as_deref());
     let has_berth_gateway = |network: &&Network| network.outer.is_none();

@@ -89,7 +89,8 @@ impl VmHandle {
         if frozen == (seconds > 0) { Ok(()) } else { Err(VmError::NotFrozen) }
     }
 
-    /// Renews the volume's freeze and never returns, like [`Self::keep_halted`].
+    /// Periodically renews the volume's freeze so that it does not time out in the guest. Never
+    /// returns.
     async fn keep_frozen(&self, volume: VolumeId) -> Infallible {
         loop {
             tokio::time::sleep(REFRESH_INTERVAL).await;
@@ -105,8 +106,9 @@ impl VmHandle {
         self.request(GuestLinkRequest::Send(HostToGuest::Halt { seconds })).await
     }
 
-    /// Renews the freeze until another caller thaws the processes. Never returns, because `work`
-    /// detects the container's exit itself.
+    /// Periodically renews the freeze of the container's processes, until another caller thaws
+    /// them. Never returns, even if the container exits: the work that runs during the freeze
+    /// detects that itself.
     async fn keep_halted(&self) -> Infallible {
         let mut ticker = tokio::time::interval(REFRESH_INTERVAL);
         loop {

@@ -27,7 +27,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The current phase of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VmPhase {
-    /// The node is determining the state that a previous node process left.
+    /// The node is determining the state in which a previous node process left the run.
     Adopting,
     Preparing,
     Launching,
@@ -38,7 +38,8 @@ pub enum VmPhase {
     },
     /// The process has exited or will never start, and the VM is being shut down and cleaned up.
     Ending,
-    /// The terminal fact has been reported, and nothing of the run remains on the host.
+    /// The run's exit or start failure has been reported, and nothing of the run remains on the
+    /// host.
     Ended,
 }
 
@@ -93,7 +94,8 @@ pub(super) struct RunOrders {
     /// Whether the container should be paused. `None` until the first such order.
     pub frozen: Option<bool>,
     pub migration: Option<MigrationDirective>,
-    /// Whether the cell assigns the run to this host. `None` until an assignment shows it.
+    /// Whether the cell assigns the run to this host. `None` until an assignment from the leader
+    /// has settled that.
     pub is_ours: Option<bool>,
     pub stop: Option<StopOrder>,
     pub kill: bool,
@@ -110,7 +112,8 @@ pub struct VmHandle {
     pub(super) frozen: watch::Receiver<bool>,
     /// Networks on which the guest has NICs. `None` until the guest reports them to this node.
     pub(super) attached: watch::Receiver<Option<BTreeSet<NetworkId>>>,
-    /// Number of callers that currently keep the processes frozen. See the `halt` module.
+    /// Number of callers that currently keep the container's processes frozen while they read its
+    /// files. See the `halt` module.
     pub(super) halts: Arc<AtomicUsize>,
     pub(super) health: watch::Receiver<HealthReport>,
     pub(super) machine: watch::Receiver<Option<Arc<dyn RunningVm>>>,
@@ -146,8 +149,8 @@ impl VmHandle {
     /// Sets the container's resource limits. Idempotent.
     pub fn limit(&self, limits: Limits) {
         self.orders.send_if_modified(|orders| {
-            // An adopted run has no known initial limits, because the previous node process may
-            // have changed them.
+            // For an adopted run, do not compare with the limits in the run's settings: the
+            // previous node process may have changed the limits since the start.
             let initial = (!self.adopted).then(|| self.settings.order.spec.limits());
             if orders.limits.as_ref().or(initial.as_ref()) == Some(&limits) {
                 return false;
@@ -199,16 +202,16 @@ impl VmHandle {
         });
     }
 
-    /// Sets the currently ordered migration. Any other migration is aborted unless its outcome is
-    /// already decided. Idempotent.
+    /// Sets the migration that the cell currently orders for this run, if any. Any other migration
+    /// in progress is aborted, unless its outcome is already decided. Idempotent.
     pub fn migrate(&self, migration: Option<MigrationDirective>) {
         self.orders.send_if_modified(|orders| {
             std::mem::replace(&mut orders.migration, migration) != orders.migration
         });
     }
 
-    /// Records whether the cell assigns the run to this host. `false` means that the cell has
-    /// dropped the run's migration to this host. Idempotent.
+    /// Records whether the cell assigns the run to this host. `false` means that the cell no longer
+    /// orders this host to receive the run by migration. Idempotent.
     pub fn set_is_ours(&self, is_ours: bool) {
         self.orders.send_if_modified(|orders| orders.is_ours.replace(is_ours) != Some(is_ours));
     }
@@ -225,8 +228,8 @@ impl VmHandle {
         }
     }
 
-    /// Returns the run's new host if it has migrated. Waits while a migration is undecided. Call
-    /// this after finding the VM gone.
+    /// Returns the run's new host if it has migrated. Waits while a migration's outcome is
+    /// undecided. Call this after a request has failed because the VM is gone from this host.
     pub async fn migrated_to(&self) -> Option<HostId> {
         self.wait_for_owner(|owner| *owner != RunOwner::Open).await
     }
@@ -284,8 +287,9 @@ impl VmHandle {
         self.check_running()?;
         self.request(GuestLinkRequest::Send(HostToGuest::Signal { number })).await?;
         if self.owner() != RunOwner::Here {
-            // During a migration the signal may never reach the guest, so confirm delivery with a
-            // round trip. Sample twice, because the first response may answer an older request.
+            // During a migration the signal may never reach the guest, so confirm delivery by
+            // requesting a usage sample after it. Do that twice, because the first response may
+            // answer a request from before the signal.
             self.sample().await?;
             self.sample().await?;
         }

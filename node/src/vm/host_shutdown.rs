@@ -48,7 +48,7 @@ pub async fn flush_and_power_off(run_directories: &[PathBuf]) -> io::Result<Vec<
 async fn flush(run: &VmSettings) -> io::Result<()> {
     let Ok(mut stream) = berth_node_hypervisor::qemu::connect_to_agent(&run.run_directory).await
     else {
-        // The VM has stopped already.
+        // The guest agent's socket accepts no connection, so the VM has already stopped.
         return Ok(());
     };
     let mut endpoint = Endpoint::host(PROTOCOL_MIN..=PROTOCOL_MAX);
@@ -89,9 +89,9 @@ async fn flush(run: &VmSettings) -> io::Result<()> {
     }
 }
 
-/// Records the run as lost with its host. A guest agent of an earlier release logs its power-off as
-/// a normal exit, after which HA would not restart the container. This record takes precedence over
-/// the log.
+/// Writes an exit record that marks the run as lost with its host, so that HA restarts the
+/// container. The record overrides the run's log, in which a guest agent of an earlier release
+/// reports the power-off as a normal exit.
 async fn record_as_lost(run: &VmSettings) {
     let finished_at: Timestamp = crate::clock::now();
     let exit = RecordedExit {

@@ -64,7 +64,8 @@ use std::sync::Arc;
 #[doc(hidden)]
 pub use crate::compat::in_vm::*;
 
-/// The ordered channel for a run's facts. The actor waits while the channel is full.
+/// The ordered channel on which a run's actor reports facts (events such as its start and exit) to
+/// the agent. The actor waits while the channel is full.
 pub type VmFacts = tokio::sync::mpsc::Sender<berth_model::Fact>;
 
 /// Starts a run. Must be called on a thread with an actix system.
@@ -87,8 +88,8 @@ pub fn start(
 }
 
 /// Adopts a run that a previous node process left behind: running, exited in the meantime, half
-/// started, or lost in a host restart. Reports the correct fact in every case, and reports a known
-/// start again.
+/// started, or lost in a host restart. Reports the run's state in every case, and repeats the start
+/// report of a run that is known to have started.
 pub fn adopt(
     settings: VmSettings,
     hypervisor: Arc<dyn Hypervisor>,
@@ -108,8 +109,8 @@ pub fn adopt(
     )
 }
 
-/// Receives a run that migrates from another host. The first fact reports whether the migration
-/// succeeded. `bases` gives the path of the image's base disk on each datastore that this host
+/// Receives a run that migrates from another host. The run's first reported fact is the migration's
+/// outcome. `bases` gives the path of the image's base disk on each datastore that this host
 /// reaches.
 pub fn receive(
     settings: VmSettings,

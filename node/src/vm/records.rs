@@ -45,7 +45,7 @@ pub struct RecordedExit {
 }
 
 impl RecordedExit {
-    /// Returns the terminal fact that reports this exit.
+    /// Returns the fact with which this exit or start failure is reported to the cell.
     pub fn fact(&self) -> Fact {
         let (container, epoch) = (self.container, self.epoch);
         let (exit, finished_at) = (self.verdict.exit.clone(), self.verdict.finished_at);
@@ -188,16 +188,18 @@ pub(super) fn end_in_log(log: &Path) -> Option<(Exit, Timestamp)> {
     Some((exit_of(&status), Timestamp(status.time_ns / 1_000_000)))
 }
 
-/// Returns whether the log contains all output that the guest sent up to this exit.
+/// Returns whether the log contains all output that the guest wrote before the exit described by
+/// `status`, and the exit record itself.
 pub(super) fn is_log_complete(log: &Path, status: &ExitStatus) -> bool {
     let last = (HEADER + berth_wire::codec::encode(status).len()) as u64;
     match std::fs::metadata(log) {
-        // The log is longer than expected if a write was torn and repeated.
+        // A torn and repeated write makes the log longer than expected. In that case, check for the
+        // exit record instead of the length.
         Ok(found) if found.len() > status.log_bytes.saturating_add(last) => {
             end_in_log(log).is_some()
         }
         Ok(found) => found.len() == status.log_bytes.saturating_add(last),
-        // The log was deleted, so its contents do not matter.
+        // A deleted log counts as complete, because its contents do not matter any more.
         Err(error) => error.kind() == io::ErrorKind::NotFound,
     }
 }
@@ -208,14 +210,15 @@ pub(super) fn exit_of(status: &ExitStatus) -> Exit {
 
 /// Removes a run directory, and the container's directory above it if this was its last run.
 pub(super) fn clean(run_directory: &Path) -> io::Result<()> {
-    // Remove the settings first. Otherwise the next node process could misjudge a half-deleted run.
+    // Remove the settings file first. If this node dies partway, the next node process then ignores
+    // the directory instead of adopting a run with some of its records missing.
     let _ = std::fs::remove_file(settings_path(run_directory));
     match std::fs::remove_dir_all(run_directory) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         Ok(()) | Err(_) => {}
     }
     if let Some(parent) = run_directory.parent() {
-        // This fails harmlessly if another epoch's directory exists.
+        // This fails harmlessly if the container's directory still holds a run of another epoch.
         let _ = std::fs::remove_dir(parent);
     }
     Ok(())
@@ -293,7 +296,7 @@ mod tests {
     }
 }
 
-/// Fuzz tests. Anything with access to a datastore can write these files.
+/// Fuzz tests for exit records, which anything with access to the datastore can write.
 #[cfg(test)]
 mod parsers {
     use super::*;

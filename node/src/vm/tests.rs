@@ -408,7 +408,8 @@ async fn exit_while_node_was_down_is_reported_on_adoption() {
     drop(handle);
     tokio::time::sleep(Duration::from_secs(6)).await;
 
-    // The guest agent still has the exit status.
+    // The process exited while no node was connected, but the guest agent still has its exit status
+    // for the adopting node.
     let handle = fixture.adopt();
     fixture.started().await;
     assert_eq!(fixture.exited().await.code, 9);
@@ -431,7 +432,7 @@ async fn exit_of_stopped_vm_is_recovered_from_log() {
     assert_eq!(fixture.exited().await.code, 9);
     fixture.wait_for_end(&handle).await;
 
-    // A recorded exit is reported again on every adoption.
+    // Every adoption of the run reports its recorded exit again.
     let handle = fixture.adopt();
     assert_eq!(fixture.exited().await.code, 9);
     fixture.wait_for_end(&handle).await;
@@ -480,7 +481,8 @@ async fn processes_stay_frozen_until_last_file_read_finishes_or_signal_is_sent()
     let halted = || *handle.frozen.borrow();
     let read = async {
         handle.halted(async { assert!(halted()) }).await.unwrap();
-        // The round trip ensures that the agent has processed all earlier messages.
+        // Request a usage sample as a round trip, to ensure that the guest agent has processed all
+        // earlier messages.
         handle.sample().await.unwrap();
         assert!(halted(), "another reader is still active");
         handle.signal(15).await.unwrap();

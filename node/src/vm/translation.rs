@@ -14,8 +14,8 @@ use std::sync::Arc;
 /// Docker's exit code for a container that fails to start for a reason other than its program.
 const NOT_STARTED: i32 = 128;
 
-/// The state that a previous node process left, its VM if still alive, and the process start time
-/// if known.
+/// The findings on adopting a run: the state in which a previous node process left it, its VM if
+/// still alive, and the start time of the container's process if known.
 pub(super) type AdoptedRun = (PreviousState, Option<Arc<dyn RunningVm>>, Option<Timestamp>);
 
 pub(super) async fn find_previous_run(
@@ -65,7 +65,8 @@ pub(super) fn agent_status_event(guest_status: GuestStatus) -> GuestAgentEvent {
     match guest_status {
         GuestStatus::Idle => GuestAgentEvent::Idle,
         GuestStatus::Starting => GuestAgentEvent::Starting,
-        // An ending process reports its exit in a later message.
+        // Treat `Ending` like `Running`, because the guest agent reports the process's exit in a
+        // later message.
         GuestStatus::Running { .. } | GuestStatus::Ending => GuestAgentEvent::ProcessStarted,
         GuestStatus::Exited(status) => GuestAgentEvent::ProcessExited(records::exit_of(&status)),
         GuestStatus::StartFailed(failure) => GuestAgentEvent::StartFailed(start_failure(failure)),

@@ -56,7 +56,8 @@ struct VolumeDescription {
     volume: Volume,
 }
 
-/// The contents of `owner.json`. The container is informational only.
+/// The contents of a volume's `owner.json`: its last writer and the volume epoch of that write. The
+/// container ID is only informational.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct VolumeOwnerRecord {
     volume_epoch: Epoch,
@@ -99,8 +100,8 @@ pub fn describe(disks: &[VolumeDisk]) -> Result<(), LaunchError> {
             && !volume.is_shared()
         {
             let shared = Volume { options: disk.volume.options.clone(), ..volume };
-            // Only a later adoption of the volume reads `volume.json`, so a full datastore must not
-            // fail the container's start.
+            // Only log a failure to update `volume.json`, as on a full datastore. The file is
+            // needed only to adopt the volume later, so the container can still start.
             if let Err(error) = describe_in(&disk.directory, shared) {
                 tracing::warn!(volume = %disk.volume.id, %error, "cannot update volume.json");
             }
@@ -124,7 +125,8 @@ pub(crate) fn make_directory(directory: &Path) -> io::Result<()> {
     directory.ancestors().skip(1).take(2).try_for_each(sync_directory)
 }
 
-/// Writes `volume.json`, omitting the volume's snapshots, backups and job.
+/// Writes the volume's description to `volume.json` in `directory`, omitting its snapshots, backups
+/// and job.
 pub(crate) fn describe_in(directory: &Path, volume: Volume) -> io::Result<()> {
     let volume = Volume { snapshots: Vec::new(), backups: BTreeMap::new(), job: None, ..volume };
     FORMAT.write(&directory.join(DESCRIPTION_FILE), &VolumeDescription { volume }, true)
@@ -178,8 +180,8 @@ pub fn delete(trash_path: Option<PathBuf>) -> io::Result<()> {
     }
 }
 
-/// Removes the files in `directory` whose names satisfy `matches`. A file's creator may remove it
-/// concurrently.
+/// Removes the files in `directory` whose names satisfy `matches`. A file that another process
+/// removes concurrently is not an error.
 pub(crate) fn remove_files(directory: &Path, matches: impl Fn(&str) -> bool) -> io::Result<()> {
     let entries = match fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -218,9 +220,9 @@ pub(crate) fn owner(directory: &Path) -> io::Result<Option<VolumeOwnerRecord>> {
     })
 }
 
-/// Returns the volumes in a folder with their current location, size and epoch, which may differ
-/// from their descriptions. Skips volumes that have no disk or were moved away, and logs and skips
-/// unreadable volumes.
+/// Returns the volumes in a datastore folder with their current location, size and epoch, which may
+/// differ from the values in their `volume.json`. Skips volumes that have no disk or were moved
+/// away, and logs and skips unreadable volumes.
 pub fn find(datastore: &Datastore, folder: &str) -> io::Result<Vec<Volume>> {
     let entries = match fs::read_dir(datastore.volumes(folder)) {
         Ok(entries) => entries,

@@ -21,26 +21,27 @@ use berth_model::migration::MigrationNumber;
 use berth_model::{ContainerId, ExecId, ExecStatus};
 use tokio::sync::watch;
 
-/// Maximum number of idle (created or ended) execs to migrate. The guest is paused while they are
-/// sent.
+/// Maximum number of idle (created or ended) execs that migrate with a run. Limited because the
+/// guest is paused while they are sent to the target host.
 const IDLE_MAX: usize = 64;
 /// Maximum number of execs accepted per migration. Exceeds the guest agent's limit of running execs
 /// plus `IDLE_MAX`.
 const MOVED_MAX: usize = 2048;
 
-/// The execs that the source of a migration has announced.
+/// The execs whose state the source host has sent during a migration, before this host adds them to
+/// its exec table.
 pub struct IncomingExecs {
     execs: Execs,
     container: ContainerId,
     moved: Vec<MovedExec>,
-    /// Set when the first exec is announced. Requests for the container's execs wait until it is
-    /// dropped.
+    /// Set when the first exec's state arrives from the source host. Requests for the container's
+    /// execs wait until this sender is dropped.
     in_transit: Option<watch::Sender<()>>,
 }
 
 impl Execs {
-    /// Returns the execs to migrate with a run whose guest channel has been handed over, oldest
-    /// first.
+    /// Returns the execs to migrate with the container's run, oldest first. The run's channel to
+    /// the guest agent must already have been handed over to the target host.
     pub async fn outgoing(&self, container: ContainerId) -> Vec<MovedExec> {
         self.wait_for_incoming(container).await;
         let table = self.0.borrow();
@@ -67,7 +68,8 @@ impl Execs {
     pub(super) async fn wait_for_incoming(&self, container: ContainerId) {
         let incoming = self.0.borrow().incoming.clone();
         for (_, mut incoming) in incoming.into_iter().filter(|(of, _)| *of == container) {
-            // Nothing is ever sent, so this completes when the sender is dropped.
+            // No value is ever sent on this channel. The wait ends when the sender is dropped, once
+            // the migrating execs have been adopted.
             let _ = incoming.changed().await;
         }
     }
@@ -84,7 +86,8 @@ impl Execs {
         let leg = ExecLeg { container, exec: moved.exec, number: moved.leg };
         state.standing = match (state.standing, &exec) {
             (_, Some(_)) => ExecStatus::Starting,
-            // A start request that reached the source too late is repeated on this host.
+            // The process was not started on the source host. Mark the exec as created, so that a
+            // start request that came too late there can be repeated on this host.
             (ExecStatus::Created | ExecStatus::Starting, None) => ExecStatus::Created,
             (ended @ ExecStatus::Ended { .. }, None) => ended,
             (ExecStatus::Running { .. }, None) => return,
@@ -130,8 +133,8 @@ impl IncomingExecs {
         }
     }
 
-    /// Adopts the announced execs, provided that the run arrived through this migration. Call this
-    /// after the source's last message.
+    /// Adds the execs received from the source host to this host's table, provided that the run
+    /// arrived through migration `number`. Call this after the source's last message.
     pub async fn adopt(self, context: &StreamContext, number: MigrationNumber) {
         let IncomingExecs { execs, container, moved, in_transit: _in_transit } = self;
         let Some(epoch) = moved.first().map(|first| first.epoch) else { return };
@@ -141,7 +144,7 @@ impl IncomingExecs {
         tracing::info!(%container, %number, running = arrivals.len(),
             "execs migrated with the run");
         {
-            // Remove stale entries from the container's previous stay on this host.
+            // If the container ran on this host before, remove its stale execs from that time.
             let table = &mut *execs.0.borrow_mut();
             table.sessions.retain(|_, session| session.container != container);
             table.oldest_first.retain(|exec| table.sessions.contains_key(exec));

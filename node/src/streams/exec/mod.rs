@@ -43,7 +43,7 @@ struct ExecLeg {
     number: u64,
 }
 
-/// A process that is starting, or has arrived from another host.
+/// An exec whose process is starting, or that has just migrated here from another host.
 struct StartedExec {
     leg: ExecLeg,
     exec: Exec,
@@ -92,7 +92,8 @@ pub async fn serve(
             return Ok(());
         }
     };
-    // An ended exec's state is final, so any host can report it without a redirect.
+    // An ended exec's state cannot change, so report it from this host even if the run has
+    // migrated, instead of redirecting the client.
     let is_over = matches!(result, Ok(Some(ExecState { standing: ExecStatus::Ended { .. }, .. })));
     if !is_over && let Some(to) = migration_target(context, container).await {
         close(link.split().0, StreamEnd::Moved(to, 0)).await;
@@ -137,8 +138,8 @@ async fn begin(
             }
             StreamRefusal::Other(with_causes(&error))
         })?;
-        // Free the environment, which is needed only for the start and is the only potentially
-        // large field.
+        // Drop the exec's environment variables from the stored spec. They are needed only to start
+        // the process, and are the only potentially large field.
         execs.change(leg, |session| session.state.spec.process.environment = Vec::new());
         Ok(StartedExec { leg, exec, vm, wanted })
     };
@@ -277,7 +278,8 @@ async fn pump_output(
             ) => continue,
             None => match vm.migrated_to().await {
                 Some(to) => return Ok(to),
-                // The container stopped, which killed the exec.
+                // The exec's events ended without an exit status: the container stopped, which
+                // killed the exec.
                 None => break ExitCause::Signal(SIGKILL),
             },
         };
@@ -320,8 +322,8 @@ pub async fn pump_input(
             }
             Ok(None) | Err(_) => return Err(StreamEnd::Gone),
         };
-        // Without a migration, a failed write means that the process has ended. Its remaining
-        // output is still sent.
+        // If the stdin write failed because the run migrated, return the undelivered input.
+        // Otherwise the process has ended, and the stream stays open for its remaining output.
         if let Some(undelivered) = undelivered
             && vm.migrated_to().await.is_some()
         {

@@ -45,8 +45,8 @@ pub(super) struct ExecSession {
     /// Number of times that the exec has migrated.
     pub leg: u64,
     pub has_client: bool,
-    /// Set from the exec's start until its exit is recorded. While set, the exec's status is read
-    /// from this handle instead of from `state`.
+    /// Handle to the exec's process, set from its start until its exit is recorded. While set, the
+    /// exec's status is read from this handle instead of from `state`.
     pub handle: Option<ExecHandle>,
 }
 
@@ -144,8 +144,8 @@ impl Execs {
         Ok((leg, session.epoch, session.state.spec.clone()))
     }
 
-    /// Stores the new terminal size. Returns the handle to notify if the process exists. Otherwise
-    /// the process gets the stored size when it starts.
+    /// Stores an exec's new terminal size. Returns the exec's handle if its process exists, so that
+    /// the caller can send it the size. Otherwise the process gets the stored size when it starts.
     pub(super) fn resize(
         &self,
         exec: ExecId,

@@ -163,7 +163,8 @@ async fn disconnect_frees_stream_slot_while_stdin_is_blocked() {
     let main = host.attach(OutputFrom::Start, true).await;
     for mut client in [main, host.start_exec(1, true).await] {
         client.accepted().await;
-        // Exceed the stdin credit of both the main process and the exec.
+        // Send more stdin than the flow control window allows, both to the main process and to the
+        // exec.
         client.send(ToNode::Data(vec![b'x'; 200_000])).await;
         client.send(ToNode::Data(vec![b'x'; 200_000])).await;
         client.send(ToNode::Eof).await;

@@ -118,7 +118,8 @@ async fn cancelled_expired_or_impossible_migration_leaves_run_on_source() {
     target.assign_migration(false, &run, &slow).await;
     target.assign_migration(false, &run, &MigrationOrder { cancelled: true, ..slow }).await;
     assert_eq!(target.stayed().await, "the migration was cancelled");
-    // The cell reacts by assigning the source a plain run again.
+    // Act as the cell would after the cancellation: order the source host to run the container
+    // without migrating it.
     source.run("cat; exit 7").await;
     source.stayed().await;
 

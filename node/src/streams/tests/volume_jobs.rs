@@ -175,7 +175,8 @@ async fn backup_reports_whether_it_is_incremental_and_restores_to_another_volume
         assert_eq!(fs::read_dir(&new.directory).unwrap().count(), 2, "no temporary file remains");
     }
 
-    // A job on any volume of the endpoint can delete the backup.
+    // Delete the backup through a job on the restored volume. Any volume of the endpoint will do
+    // for that job.
     let drop = VolumeWork::DropBackup { store, backup: backup.clone() };
     let reason = failed(&host, &new, drop.clone(), JobState::Cancelled).await;
     assert!(reason.starts_with("the job was cancelled"), "{reason}");
@@ -217,8 +218,8 @@ async fn disk_reverts_only_to_existing_snapshot() {
     failed(&host, &disk, revert("second"), RUNNING).await;
     let reason = failed(&host, &disk, revert("first"), JobState::Cancelled).await;
     assert_eq!(reason, "the job was cancelled");
-    // A power loss may have left the disk partially reverted, so the revert must complete despite
-    // the cancellation.
+    // Write the marker of an interrupted revert, as after a power loss. The disk may then be
+    // partially reverted, so even a cancelled revert must complete.
     let revert_marker = disk.directory.join("reverting.json");
     fs::write(&revert_marker, r#"{"format":1,"snapshot":"first"}"#).unwrap();
     let report = ask(&host, &disk, revert("first"), JobState::Cancelled).await;
@@ -278,7 +279,8 @@ async fn job_waits_for_volume_lock_held_by_earlier_job() {
     let earlier = fs::File::create(lock).unwrap();
     rustix::fs::flock(&earlier, rustix::fs::FlockOperation::LockExclusive).unwrap();
     let (client, _progress, leave) = job_client::JobClient::new();
-    // Disconnect the client, so that the job does not wait long for the lock.
+    // Mark the job's client as disconnected, so that the job gives up waiting for the volume's job
+    // lock quickly.
     leave.send_replace(true);
     let volume = with_job(&disk, snapshot.clone(), RUNNING);
     assert_eq!(execute(&host.context, volume, None, &client).await, None);
@@ -334,7 +336,8 @@ async fn interrupted_move_resumes_or_rolls_back_after_any_step() {
         });
         assert_eq!(found, [!moves, moves], "after {steps}");
         let clear = |datastore| VolumeWork::Clear { datastore, end: RUNNING };
-        // A `Clear` job must never mistake the volume itself for a leftover copy.
+        // Run `Clear`, which deletes the copy that a move left behind, on both datastores. It must
+        // never delete the volume itself.
         for datastore in [from, to, from] {
             done(&host, &disk, clear(datastore)).await;
         }

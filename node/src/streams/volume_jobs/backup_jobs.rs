@@ -40,8 +40,9 @@ impl VolumeJobRunner<'_> {
         let older = bitmaps.keys().filter(of_store).filter(|other| **other != bitmap).cloned();
         let older: Vec<String> = older.collect();
         if backups.has(self.volume, name).await? {
-            // An earlier attempt completed this backup. Drop the older bitmaps only if this
-            // backup's bitmap is valid, because the next incremental backup needs it.
+            // An earlier attempt already completed this backup. Remove the dirty bitmaps of older
+            // backups only if this backup's bitmap is valid, because the next incremental backup
+            // needs a valid bitmap as its base.
             if bitmaps.get(&bitmap) == Some(&true) {
                 disk.hide(&older).await.map_err(failed)?;
             }
@@ -172,14 +173,14 @@ impl VolumeJobRunner<'_> {
     }
 }
 
-/// Removes the bitmap of a cancelled backup from the disk, and reports the cancellation.
+/// Removes a cancelled backup's dirty bitmap from the disk, and reports the cancellation.
 async fn cancel_backup(disk: &dyn OpenDisk, bitmap: String) -> JobNote {
     disk.hide(&[bitmap]).await.map_err(failed)?;
     Err(VolumeJobError::Failed(CANCELLED.to_owned()))
 }
 
-/// Returns the note for a full backup whose predecessor is unreadable. An archived or corrupt
-/// backup list must not prevent new backups.
+/// Returns the note that explains a full backup whose predecessor cannot be read, for example
+/// because it is archived or corrupt. That must not prevent new backups.
 fn unreadable(backup: &str, error: &str) -> String {
     format!("a full backup, because {backup} cannot be read: {error}")
 }
@@ -188,8 +189,8 @@ fn bitmap_of(store: &str, backup: &str) -> String {
     format!("{store}/{backup}")
 }
 
-/// Removes the temporary files of an interrupted restore, which may be as large as the disk.
-/// External tools write to the same names with an extra leading dot.
+/// Removes the temporary files of an interrupted restore, which may be as large as the disk. That
+/// includes the variants with an extra leading dot, which external tools create.
 fn remove_drafts(directory: &Path) -> io::Result<()> {
     let drafts = [".restore.", "..restore."];
     remove_files(directory, |name| drafts.iter().any(|draft| name.starts_with(draft)))

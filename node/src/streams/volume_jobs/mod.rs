@@ -46,8 +46,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long to wait for a disk that is open although no container VM holds the volume, for example
-/// during an inspection.
+/// How long a job waits for a volume's disk that another process has open although no container VM
+/// has the volume attached, for example during an offline inspection.
 const DISK_TIMEOUT: Duration = Duration::from_secs(8);
 const DISK_RETRY: Duration = Duration::from_millis(250);
 pub(crate) const CANCELLED: &str = "the job was cancelled";
@@ -151,7 +151,8 @@ impl VolumeJobRunner<'_> {
             locks.into_iter().for_each(VolumeJobLock::end);
             Ok(())
         };
-        // This is only clean-up. The locks are released even if it fails.
+        // Ignore errors: this only deletes lock files that are not needed any more. The volume's
+        // job locks are released in any case.
         let _ = blocking(end).await;
         result
     }
@@ -163,8 +164,8 @@ impl VolumeJobRunner<'_> {
             VolumeWork::Verify { .. } => vec![],
             VolumeWork::Clear { datastore, end: _ } => vec![*datastore],
             VolumeWork::Move { to } => {
-                // A cancelled move must be able to finish even if its target datastore is
-                // unreachable.
+                // A cancelled move skips the lock on an unreachable target datastore, so that the
+                // cancellation can still finish.
                 let needed = |to: &DatastoreId| {
                     !self.cancelled || streams::reachable_datastore(self.context, *to).is_ok()
                 };
@@ -217,7 +218,8 @@ impl VolumeJobRunner<'_> {
                 let work = async |disk: Option<&dyn OpenDisk>| {
                     self.back_up(self.require_disk(disk)?, store, name, *keep).await
                 };
-                // Fall back to read-only access, because readers may have the disk open.
+                // Open the disk read-write if possible. Fall back to read-only, because other
+                // processes may have it open for reading.
                 self.with_disk(&[true, false], work).await
             }
             VolumeWork::Revert { snapshot } => {
@@ -250,9 +252,9 @@ impl VolumeJobRunner<'_> {
         }
     }
 
-    /// Runs `work` with the volume's disk, or with `None` if there is no disk, and cleans up
-    /// pending disk operations before and after. If no VM has the disk, it is opened in the first
-    /// of `write_modes` that succeeds (`true` is read-write).
+    /// Runs `work` with the volume's disk, or with `None` if the disk does not exist. Ends leftover
+    /// backup exports and mirror jobs on the disk before and after. If no VM has the disk open,
+    /// tries each of `write_modes` in turn to open it (`true` is read-write).
     async fn with_disk(
         &self,
         write_modes: &[bool],
@@ -297,8 +299,8 @@ impl VolumeJobRunner<'_> {
         loop {
             for writes in write_modes {
                 match self.context.hypervisor.open(&self.disk(*writes)?).await {
-                    // Check the disk again: the process that last had it open may have written or
-                    // moved it.
+                    // Check the disk again now that it is open: the process that had it before may
+                    // have written to it under a newer epoch, or moved it.
                     Ok(disk) => return Ok(self.has_disk().await?.then_some(disk)),
                     Err(LaunchError::DiskInUse(_)) => {}
                     Err(error) => return Err(failed(error)),
@@ -350,8 +352,8 @@ impl VolumeJobRunner<'_> {
         ended.and(hidden).map_err(failed)
     }
 
-    /// Decides whether a failure is permanent. It is retryable if the VM has stopped, or if the
-    /// volume's move has already been committed.
+    /// Decides whether a job's failure is permanent. The job is retried if the VM that had the disk
+    /// has stopped, or if the job is a move that has already been committed.
     async fn classify_failure(&self, why: String) -> VolumeJobError {
         let lost = match &self.run {
             None => false,
@@ -366,7 +368,8 @@ impl VolumeJobRunner<'_> {
         let moved = match (self.work, self.home()) {
             (VolumeWork::Move { to }, Ok(home)) => {
                 let moved = blocking(move || markers::moved_to(&home)).await;
-                // If the move marker file cannot be read, assume that the move was committed.
+                // If the move marker file cannot be read, assume that the move was committed, so
+                // that the job is retried instead of failed.
                 moved.map_or(true, |moved| moved == Some(*to))
             }
             _ => false,
@@ -394,7 +397,7 @@ impl VolumeJobRunner<'_> {
         }
     }
 
-    /// Returns the volume's directory on the datastore that its record names.
+    /// Returns the volume's directory on the datastore where the cell's record places the volume.
     pub fn home(&self) -> Result<PathBuf, VolumeJobError> {
         let datastore =
             self.volume.datastore().ok_or_else(|| "the volume is not a disk volume".to_owned())?;

@@ -40,7 +40,7 @@ use std::sync::Arc;
 const STEP: u64 = 64 << 20;
 
 /// Moves the volume to the datastore `to`. `disk` is `None` if the volume has no disk yet. A VM
-/// that has the disk switches to the copy in the clean-up after this function.
+/// that has the disk open switches to the copy later, when the job cleans up its disk operations.
 pub(crate) async fn run_move(
     job: &VolumeJobRunner<'_>,
     disk: Option<&dyn OpenDisk>,
@@ -64,7 +64,8 @@ pub(crate) async fn run_move(
         }
         let new = target.clone();
         let decide = move || {
-            // Fails if the copy was deleted as an orphaned disk.
+            // This sync also fails, before the move is committed, if the copy's directory was
+            // deleted meanwhile as an orphaned disk.
             sync_directory(&new)?;
             make_directory(&home)?;
             FORMAT.write(&home.join(MOVED_FILE), &MoveRecord { to }, true)
@@ -91,8 +92,9 @@ pub(crate) async fn roll_back(
     };
     blocking(decide).await.map_err(failed)?;
     let description_path = job.directory_on(to).map(|(_, target)| target.join(DESCRIPTION_FILE));
-    // Remove the copy's `volume.json`, or the copy would count as a volume and never be deleted.
-    // This is best effort, because the target datastore may be the cause of the failure.
+    // Remove `volume.json` from the abandoned copy on the target datastore, or the copy would count
+    // as a volume and never be deleted. Best effort, because that datastore may be the reason why
+    // the move failed.
     if let Ok(description_path) = description_path
         && let Err(error) = blocking(move || fs::remove_file(description_path)).await
     {
@@ -127,7 +129,8 @@ async fn copy_disk(
 ) -> Result<(), VolumeJobError> {
     let client = job.client;
     if job.run.is_none() {
-        // This job holds the disk open, so no other process can write to it.
+        // No VM uses the volume, so a plain file copy is consistent: this job holds the disk open,
+        // and no other process can write to it.
         return copy_file(from, copy, client).await.map_err(VolumeJobError::Failed);
     }
     let snapshots = disk.snapshots().await.map_err(failed)?;
@@ -176,7 +179,7 @@ async fn copy_file(from: PathBuf, to: PathBuf, client: &JobClient) -> Result<(),
 /// complete.
 fn copy_next(from: &File, mut to: &File, at: u64, size: u64) -> io::Result<u64> {
     let start = match seek(from, SeekFrom::Data(at)) {
-        // The rest is a hole.
+        // `SEEK_DATA` found no more data: the rest of the file is a hole.
         Err(Errno::NXIO) => return Ok(size),
         start => start?,
     };

@@ -34,8 +34,9 @@ pub fn report(end: JobState, mut snapshots: Option<Vec<VolumeSnapshot>>) -> JobR
     JobReport { state, snapshots }
 }
 
-/// Keeps only the snapshots that the cell can store, and returns the number omitted. Omitted
-/// snapshots appear in the list once others have been deleted.
+/// Removes snapshots with invalid names, and those beyond the number that the cell stores per
+/// volume. Returns how many were removed. The excess snapshots are reported once others have been
+/// deleted.
 pub fn retain_storable(snapshots: &mut Vec<VolumeSnapshot>) -> usize {
     let all = snapshots.len();
     snapshots.retain(|snapshot| is_name(&snapshot.name));

@@ -60,9 +60,9 @@ impl VolumeJobRunner<'_> {
         };
         let was_pending = blocking(begin).await.map_err(failed)?;
         let reverted = revert(tool, &path, &number).await;
-        // A "disk in use" error means that this attempt changed nothing, so the job can still be
-        // cancelled. The exception is a revert that was already pending: an earlier node process
-        // may have left it running.
+        // Decide whether the revert marker can be removed. After a "disk in use" error this attempt
+        // has changed nothing, so the disk is consistent. That does not hold if a revert was
+        // already pending: an earlier node process may have left it running.
         let is_consistent = match &reverted {
             Ok(()) => true,
             Err(error) => is_in_use(error) && !was_pending,

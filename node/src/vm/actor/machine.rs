@@ -27,14 +27,15 @@ use tokio::time::Instant;
 
 /// Capacity of the queue of guest events. The guest link stops reading while it is full.
 const GUEST_EVENTS: usize = 32;
-/// Delay between attempts to determine the state that a previous node process left.
+/// Delay between attempts to determine the state in which a previous node process left a run.
 const ADOPT_RETRY: Duration = Duration::from_secs(1);
 /// How long to wait for a disk that another host holds, for example while its run shuts down. The
 /// timeout restarts whenever an inspection on that host refreshes its marker (see
 /// [`crate::agent::InspectVm`]).
 const DISK_TIMEOUT: Duration = Duration::from_secs(8);
 const DISK_RETRY: Duration = Duration::from_millis(250);
-/// Maximum length of a flush error, in characters. The guest's text enters the replicated log.
+/// Maximum length, in characters, of the error with which a guest reports a failed disk flush.
+/// Limited because the text is stored in the Raft log.
 const FLUSH_ERROR_MAX: usize = 300;
 
 impl VmActor {
@@ -48,7 +49,8 @@ impl VmActor {
             loop {
                 match find_previous_run(&settings, &plan, hypervisor.as_ref()).await {
                     Ok(found) => return found,
-                    // The VM may still be running, so the only safe action is to retry.
+                    // The run's state could not be determined. Its VM may still be running, so the
+                    // only safe action is to retry.
                     Err(error) => {
                         let container = settings.container;
                         tracing::error!(%container, %error,
@@ -111,8 +113,8 @@ impl VmActor {
         let wait =
             async move { (hypervisor.begin_start(&plan).await, hypervisor.boot_slot().await) };
         context.spawn(wait.into_actor(self).map(|(start, slot), actor, context| {
-            // `publish_state` releases the start guard and the boot slot at once if the run no
-            // longer needs them.
+            // Store the start guard and the boot slot even if the run was stopped meanwhile.
+            // `publish_state` then releases them at once.
             (actor.start, actor.slot) = (Some(start), Some(slot));
             actor.event(LifecycleEvent::Machine(HypervisorEvent::SlotTaken), context);
         }));
@@ -121,8 +123,9 @@ impl VmActor {
     pub(super) fn launch(&mut self, context: &mut Context<Self>) {
         self.record_start_phase("queue");
         let (hypervisor, plan) = (self.hypervisor.clone(), self.plan.clone());
-        // Only a real run claims a busy disk. A claim would end the inspection that has the disk,
-        // which another inspection must not do.
+        // If another host has the disk open, a container start asks for it with a claim file, which
+        // ends that host's offline inspection. An inspection VM must not end another inspection, so
+        // it writes no claim.
         let home = self.settings.visits.is_none().then(|| self.settings.directory.clone());
         let settings = self.settings.clone();
         let launch = async move {
@@ -359,11 +362,13 @@ impl VmActor {
 
     pub(super) fn power_off(&mut self, context: &mut Context<Self>) {
         let Some(machine) = self.machine.borrow().clone() else { return };
-        // The guest agent reports an exit only after it has unmounted the disks.
+        // A known exit status implies that the guest's disks are unmounted, because the guest agent
+        // reports an exit only after unmounting them.
         let disks_unmounted =
             matches!(self.state, LifecycleState::Ending { cause: PowerOffCause::Known(_) });
         self.timestamps.stop_phase_started_at = Some(Instant::now());
-        // The VM's exit arrives as a separate event.
+        // Powering off returns no event here. The hypervisor's exit reaches the lifecycle as a
+        // separate event.
         if !disks_unmounted {
             let off = async move { machine.power_off().await };
             context.spawn(off.into_actor(self));
@@ -389,7 +394,8 @@ impl VmActor {
             let (name, cpu) = (&self.settings.order.name, usage.cpu.as_secs_f64());
             self.metrics.hypervisor_used(&self.container, name, cpu, usage.resident.0);
         }
-        // During a migration, another host may take over the disks and the log at any moment.
+        // Skip the disk checks and the log trimming during a migration, because another host may
+        // take over the disks and the log at any moment.
         if !matches!(*self.owner.borrow(), RunOwner::Here) {
             return;
         }

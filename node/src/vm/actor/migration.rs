@@ -22,7 +22,8 @@ use std::time::Duration;
 /// Delay between attempts to find an existing VM, and between attempts to resume a paused VM.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// A migration to resolve before the actor owns a run that this node process did not start.
+/// A migration whose outcome the actor must determine before it may control a run that this node
+/// process did not start.
 pub enum PendingMigration {
     /// An incoming migration, with the path that the image's base disk would have on each
     /// datastore.
@@ -32,7 +33,8 @@ pub enum PendingMigration {
 }
 
 impl VmActor {
-    /// Starts a requested migration once the run is ready for it.
+    /// Starts sending the run to another host, if a migration has been ordered and the run is ready
+    /// for it.
     pub(super) fn consider_sending(&mut self, context: &mut Context<Self>) {
         let is_new = |role: &MigrationRole| {
             role.side == MigrationSide::Source
@@ -73,7 +75,8 @@ impl VmActor {
             self.machine.borrow().clone(),
             self.orders_receiver.clone(),
         );
-        // The host that owns the run afterwards resumes syslog forwarding where this host stops.
+        // Stop syslog forwarding and save its offset first. The host that owns the run after the
+        // migration resumes from that offset.
         let stopped = self.stop_forwarding();
         let resolve = async move {
             stopped.await;
@@ -213,7 +216,8 @@ impl VmActor {
             if let Some(queues) = &mut self.queues {
                 queues.inherited = Some((participant.part.order.number, link));
             }
-            // Keep the output for the clients that were attached at the source.
+            // Delay trimming the log, so that clients that were attached on the source host can
+            // reconnect here without missing output.
             self.await_late_readers(context);
             self.announce(machine, context);
         }

@@ -146,7 +146,7 @@ struct VmActor {
     facts: VmFacts,
     metrics: VmMetrics,
     state: LifecycleState,
-    /// The initial event, taken when the actor starts.
+    /// The first lifecycle event, which the actor processes when it starts. `None` afterwards.
     first: Option<LifecycleEvent>,
     adopted: bool,
     orders_receiver: watch::Receiver<RunOrders>,
@@ -171,15 +171,15 @@ struct VmActor {
     /// The attached networks, as last reported by the guest agent.
     attached: watch::Sender<Option<BTreeSet<NetworkId>>>,
     health: watch::Sender<HealthReport>,
-    /// Log offset up to which the guest is allowed to write.
+    /// Offset in the container's log up to which the guest is allowed to write output.
     log_credit: u64,
     /// The clients attached to the run's log.
     readers: Readers,
     /// The task that forwards the run's output to syslog.
     forwarding: Option<tokio::task::JoinHandle<()>>,
     forwarding_stop: Option<oneshot::Sender<()>>,
-    /// A migration whose outcome must be resolved before this actor owns the run. Taken when the
-    /// actor starts to determine the run's previous state.
+    /// A migration whose outcome (which host owns the run) must be determined before this actor may
+    /// control the VM. `None` once the actor has begun to determine it.
     pending_migration: Option<PendingMigration>,
     /// Number of the last migration that was started on this host.
     migrated: Option<MigrationNumber>,
@@ -193,10 +193,10 @@ struct VmActor {
     /// The reason why the guest could not flush its cached writes.
     flush_error: Option<String>,
     reported_health: Option<Health>,
-    /// The state currently counted in the metrics.
+    /// The state label under which this run is currently counted in the metrics.
     metric_state: Option<&'static str>,
     machine: watch::Sender<Option<Arc<dyn RunningVm>>>,
-    /// All handles have been dropped.
+    /// Whether every `VmHandle` of this actor has been dropped.
     is_released: bool,
 }
 
@@ -338,8 +338,9 @@ impl VmActor {
         }));
     }
 
-    /// Stops the actor after the last handle is dropped. A live run is left for adoption. A run
-    /// whose outcome is known is finished first.
+    /// Stops the actor once every `VmHandle` has been dropped. A running VM is left for the next
+    /// node process to adopt. If the run's outcome is already known, the actor first completes the
+    /// run's shutdown.
     fn stop_if_released(&mut self, context: &mut Context<Self>) {
         if !self.is_released {
             return;

@@ -90,13 +90,14 @@ impl NetworkAttachment {
         }
     }
 
-    /// Reports the leased address, but only if it differs from the recorded address.
+    /// Reports a NIC's DHCP address to the cell, if it differs from the address that the cell has
+    /// recorded for the NIC.
     async fn report_lease(&self, nic: &Nic, address: Ipv4Addr) {
         if nic.address != address {
             let VmSettings { container, epoch, .. } = *self.settings;
             let fact = Fact::NicLeased { container, epoch, network: nic.network, address };
-            // This fails only while the node shuts down. The next node process requests the lease
-            // again.
+            // The send fails only while the node shuts down. The next node process then requests
+            // the DHCP lease again.
             drop(self.facts.send(fact).await);
         }
     }
@@ -125,7 +126,7 @@ impl NetworkAttachment {
         let slots = attachments.nics.iter().map(|nic| (nic.slot, nic.network));
         let (slots, attached) = (slots.collect::<Vec<_>>(), self.attached.clone());
         let publish = async move {
-            // The response is dropped only if the VM is stopping.
+            // The guest link drops the request without a response only if the VM is stopping.
             let Ok(set) = answered.await else { return };
             let attached_slots = slots.into_iter().filter(|(slot, _)| set.contains(slot));
             attached.send_replace(Some(attached_slots.map(|(_, network)| network).collect()));
@@ -135,7 +136,8 @@ impl NetworkAttachment {
 }
 
 impl VmActor {
-    /// Returns `None` if there is no VM.
+    /// Returns the run's connections to the switch and to its guest, or `None` if the run has no
+    /// VM.
     fn attachment(&self) -> Option<NetworkAttachment> {
         let socket_id = self.machine.borrow().as_ref()?.cable();
         Some(NetworkAttachment {
@@ -162,7 +164,7 @@ impl VmActor {
     /// announce itself to its neighbours.
     pub(super) fn announce(&mut self, machine: Arc<dyn RunningVm>, context: &mut Context<Self>) {
         let Some((attachment, _)) = self.plug() else { return };
-        // This host does not know how the guest's NICs were configured.
+        // Mark the guest's NIC configuration as unknown, because another host configured the NICs.
         self.attachments = None;
         let announce = async move {
             attachment.await_switch().await;
@@ -175,8 +177,9 @@ impl VmActor {
         context.spawn(announce.into_actor(self));
     }
 
-    /// Joins the networks before the guest is set up. The future returns the DHCP leases to store
-    /// in `leases`. Returns `None` if `plug` does.
+    /// Connects the VM to its networks before the guest is set up. The future yields the DHCP
+    /// leases, which the caller stores in `self.leases`. Returns `None` if there is no VM or it has
+    /// no network attachments.
     pub(super) fn join(&mut self) -> Option<impl Future<Output = NicLeases> + use<>> {
         let (attachment, attachments) = self.plug()?;
         Some(async move {
@@ -217,8 +220,9 @@ impl VmActor {
     }
 }
 
-/// Applies orders in sequence, so the latest order wins. Returns when the order channel closes.
-/// `configured` is `None` for a guest that an earlier node process set up.
+/// Applies each change of the ordered network attachments in turn, so that the latest takes effect
+/// last. Returns when the order channel closes. `configured` is the guest's current attachments, or
+/// `None` if an earlier node process set the guest up.
 async fn keep_attached(
     attachment: NetworkAttachment,
     mut configured: Option<(Attachments, NicLeases)>,

@@ -13,13 +13,13 @@ use tokio::time::Instant;
 
 /// Size at which a guest's console file is truncated.
 const CONSOLE_MAX: u64 = 1 << 20;
-/// Bytes by which the log may exceed the guest agent's credit before the guest is treated as
-/// hostile.
+/// Bytes by which the log may grow past the limit granted to the guest agent (its log credit)
+/// before the guest is treated as hostile.
 const LOG_SLACK: u64 = 1 << 20;
 /// Bytes of output kept for attached clients when logging is disabled.
 const ATTACHED_ONLY: u64 = 1 << 20;
-/// How long after a start the beginning of the output is kept, for clients whose scheduler learns
-/// of the start late.
+/// How long after a run's start its first output is protected from trimming. A client may attach
+/// late if its scheduler learns of the start late.
 const LATE_READER_GRACE: Duration = Duration::from_secs(30);
 /// Polling interval for the log's final record, which appears within moments unless the datastore
 /// is full.
@@ -51,8 +51,8 @@ impl VmActor {
         }));
     }
 
-    /// Grants the guest new log credit equal to the trimmed amount, and reports an overflow if the
-    /// guest exceeded its credit.
+    /// Lets the guest write as many more bytes of output as were trimmed from the log. Reports an
+    /// overflow if the guest has written more than it was allowed.
     fn update_log_credit(&mut self, extent: LogExtent, context: &mut Context<Self>) {
         let LogExtent { begins, length } = extent;
         let name = &self.settings.order.name;
@@ -78,7 +78,8 @@ impl VmActor {
         }
     }
 
-    /// Returns how many bytes a stalled attached client may lag and still hold back trimming.
+    /// Returns how many bytes an attached client that has stopped reading may lag behind before the
+    /// log is trimmed past it.
     fn reader_lag_max(&self) -> u64 {
         // Stay below the guest's log credit (its limit on untrimmed output), or a process with much
         // output would block until each trim.
@@ -99,7 +100,8 @@ impl VmActor {
             let (epoch, is_allowlisted) =
                 (settings.epoch, self.hypervisor.syslog().names(&to.server));
             let (stop, stopped) = oneshot::channel();
-            // Forwarding outlives this actor, so a dropped sender must not stop it.
+            // Syslog forwarding must outlive this actor, so stop it only on an explicit signal and
+            // not when the `stop` sender is dropped.
             let stopped = async {
                 if stopped.await.is_err() {
                     std::future::pending::<()>().await;

@@ -33,14 +33,16 @@ impl VmActor {
             verdict: outcome,
         };
         let directory = self.settings.directory.clone();
-        // An auto-removed container's exit status is never needed after a power loss.
+        // Do not sync the exit record of an auto-removed container, because it is never needed
+        // after a power loss.
         let durable = !self.settings.order.spec.auto_remove;
         self.spawn_event(context, async move {
             let container = exit.container;
             let record = move || records::record_exit(&directory, &exit, durable);
             if let Err(error) = with_datastore_timeout(off_thread(record)).await {
-                // The exit is still reported. A later node process finds it in the log, if the
-                // container's process exited by itself.
+                // The exit is reported to the cell even though it was not saved on disk. If the
+                // container's process exited by itself, a later node process can still find the
+                // exit in the container's log.
                 tracing::error!(%container, %error, "cannot record a run's exit status");
             }
             LifecycleEvent::Chore(TaskEvent::Recorded)
@@ -98,12 +100,14 @@ impl VmActor {
             verdict: verdict.clone(),
         };
         self.record_stop_phase("record");
-        // Unplug before reporting, because the report frees the run's addresses for reuse.
+        // Disconnect the VM from the switch before reporting its exit, because the report frees the
+        // run's IP addresses for reuse.
         self.networks.unplug(&self.settings.run_directory);
         // Notify the log readers directly, so that they stop even if the exit file could not be
         // written.
         self.readers.end();
-        // The run may have produced output and ended while no node was running.
+        // Start syslog forwarding if it is not running, because the run may have produced output
+        // and ended while no node process was running.
         self.forward_output();
         let kind = match verdict.kind {
             lifecycle::RunOutcomeKind::Exited => "exited",
@@ -133,8 +137,8 @@ impl VmActor {
         };
         self.is_reporting = true;
         let facts = self.facts.clone();
-        // This fails only while the node shuts down. The next node process reports the fact from
-        // the saved record.
+        // The send fails only while the node shuts down. The next node process then reports the
+        // fact from the run's record on disk.
         let send = async move { drop(facts.send(fact).await) };
         context
             .spawn(send.into_actor(self).map(|(), actor, context| actor.send_next_report(context)));
@@ -153,10 +157,12 @@ impl VmActor {
         self.spawn_event(context, async move {
             match forwarding {
                 None => clean.await,
-                // Keep the run directory until forwarding ends, so that the next node process can
-                // send the rest.
+                // Delete the run directory only after syslog forwarding ends. If the node stops
+                // first, the next node process then still finds the run and forwards the remaining
+                // output.
                 Some(forwarding) => drop(tokio::spawn(async move {
-                    // The task neither panics nor is aborted.
+                    // Ignore the join error: the syslog forwarding task never panics and is never
+                    // aborted.
                     let _ = forwarding.await;
                     clean.await;
                 })),

@@ -26,7 +26,8 @@ pub(super) fn deadlines(defaults: Deadlines, spec: &ContainerSpec) -> Deadlines 
     // volume has to boot first.
     let is_slow = spec.mounts().any(fills) || spec.shared_volumes().next().is_some();
     let setup = if is_slow { defaults.setup * POPULATE_TIMEOUT_FACTOR } else { defaults.setup };
-    // An exiting process flushes its open NFS files, so its exit waits for the NFS server.
+    // Allow a longer exit timeout if the container writes to an NFS volume: an exiting process
+    // waits for the NFS server while it flushes its open files.
     let writes_nfs = |mount| {
         let Mount::Volume(mount) = mount else { return false };
         !mount.read_only && mount.found.is_some_and(|volume| volume.datastore().is_none())
@@ -47,7 +48,8 @@ pub(super) async fn cut_power(machine: &dyn RunningVm, volumes: &[VolumeDisk]) {
 }
 
 impl VmActor {
-    /// Claims the run's volumes. An error is the reason why the guest may not mount them.
+    /// Claims the run's volumes, recording it as the owner of each writable volume. An error gives
+    /// the reason why the guest may not mount them.
     pub(super) fn claim_volumes(&self) -> impl Future<Output = io::Result<()>> + use<> {
         let settings = self.settings.clone();
         off_thread(move || {
@@ -56,8 +58,9 @@ impl VmActor {
         })
     }
 
-    /// Grows volumes to their requested sizes and follows changes. By this point, each file system
-    /// has grown to the size that its disk had at the start.
+    /// Starts a task that grows the volumes to their requested sizes, also after later changes.
+    /// When this is called, the guest has already grown each file system to the size that its disk
+    /// had at the VM's start.
     pub(super) fn grow_volumes(&self, context: &mut Context<Self>) {
         let Some(machine) = self.machine.borrow().clone() else { return };
         let (container, requests) = (self.settings.container, self.requests.clone());
@@ -93,7 +96,8 @@ async fn keep_grown(
                 all_grown = false;
                 continue;
             }
-            // The link is closed only if the VM is stopping.
+            // Ignore a failed send: the link to the guest agent is closed only if the VM is
+            // stopping.
             drop(
                 requests
                     .send(GuestLinkRequest::Send(HostToGuest::GrowVolume { volume, size }))

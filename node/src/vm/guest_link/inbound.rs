@@ -97,8 +97,8 @@ impl GuestLinkTask {
                 None
             }
             GuestToHost::VolumeFrozen { volume, frozen } => {
-                // A thaw request must not be answered by the confirmation of a freeze that was
-                // requested just before it.
+                // A "frozen" confirmation answers only pending freeze requests for the volume. A
+                // thaw requested right after that freeze must wait for its own confirmation.
                 let is_answered = |(requested, is_freeze, _): &mut (VolumeId, bool, _)| {
                     *requested == volume && (*is_freeze || !frozen)
                 };
@@ -117,7 +117,8 @@ impl GuestLinkTask {
             }
             // Sent only by a template or spare VM that has no container yet.
             GuestToHost::Rehearsed => None,
-            // Handled in `receive`, because it must wait for file I/O.
+            // A request for a kernel module is handled earlier, in `receive`, because serving it
+            // waits for file I/O.
             GuestToHost::ReadModule(_) => None,
         }
     }
@@ -126,8 +127,8 @@ impl GuestLinkTask {
         self.running = true;
         self.stdin_sent = stdin_sent;
         self.stdin_upto = stdin_upto;
-        // A guest can report a start any number of times, so drop any queued `Resize` and `Freeze`
-        // messages before queueing them again.
+        // Drop queued `Resize` and `Freeze` messages before queueing them again below. Otherwise a
+        // guest that reports its start repeatedly could grow the queue without limit.
         self.waiting.retain(|waiting| {
             !matches!(waiting, HostToGuest::Resize { .. } | HostToGuest::Freeze { .. })
         });

@@ -33,8 +33,8 @@ impl GuestLinkTask {
         let _ = taken.send(());
     }
 
-    /// Saves the link's state for the target. The state includes stdin that waits for credit, which
-    /// is acknowledged to its writer at this point.
+    /// Saves the link's state for a migration's target host. The state includes any stdin that the
+    /// guest has no capacity for yet. That stdin is acknowledged to its writer here.
     pub(super) fn hand_over(&mut self, answer: oneshot::Sender<AgentLink>) {
         let Some(channel) = self.endpoint.save() else { return };
         self.deferred.get_or_insert_default();
@@ -44,8 +44,8 @@ impl GuestLinkTask {
             // The writer may have dropped its receiver.
             let _ = std::mem::replace(taken, oneshot::channel().0).send(());
         }
-        // Drop module chunks: an older target could not decode them, and the guest requests them
-        // again.
+        // Drop queued chunks of kernel module files: a target host of an older release could not
+        // decode them, and the guest requests them again.
         self.waiting.retain(|message| !matches!(message, HostToGuest::Module(_)));
         // The requester may have dropped its receiver.
         let _ = answer.send(AgentLink {
@@ -84,7 +84,8 @@ impl GuestLinkTask {
         let mut arrivals = Vec::new();
         for channel_state in saved.beside {
             if channel_state.exec.is_none() {
-                // An unnamed exec does not migrate, and its client gets an error.
+                // An exec without an ID, such as a guest operation, does not survive the migration.
+                // Detach from it in the guest. Its client gets an error.
                 let (exec, message) = (channel_state.number, ToExec::Leave);
                 self.waiting.push_back(HostToGuest::Exec { exec, say: message });
                 continue;

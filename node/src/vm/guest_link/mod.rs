@@ -54,8 +54,8 @@ use tokio::time::Instant;
 const TICK: Duration = Duration::from_secs(10);
 /// Delay between connection attempts.
 const RETRY: Duration = Duration::from_millis(200);
-/// Maximum number of messages that wait for channel capacity. Beyond it, no further requests are
-/// accepted.
+/// Maximum number of messages queued for the guest agent while its channel is full. At this limit,
+/// the link accepts no further requests.
 const WAITING_MAX: usize = 32;
 const OLDER_THAN_VOLUMES: &str = "the guest agent is too old to support volumes; run `berth assets` on the host and restart \
      the node";
@@ -92,12 +92,13 @@ pub enum GuestLinkRequest {
         nics: Box<GuestNics>,
         answer: oneshot::Sender<Vec<u8>>,
     },
-    /// Acknowledged once the message is certain to reach the agent, on whichever host the run
-    /// continues. Otherwise never acknowledged.
+    /// Sends a message to the guest agent exactly once. The oneshot is signalled once delivery is
+    /// certain, on whichever host the run continues, and otherwise never.
     SendExactlyOnce(ExactlyOnce, oneshot::Sender<()>),
-    /// Saves the link's state while the VM is paused for a migration. Until `Stay`, the link reads
-    /// nothing from the agent and accepts neither stdin nor `SendExactlyOnce`. Not answered if the
-    /// handshake with the agent never completed.
+    /// Saves the link's state for the target host while the VM is paused for a migration. Until
+    /// `Stay` signals that the migration was aborted, the link reads nothing from the agent and
+    /// accepts neither stdin nor `SendExactlyOnce`. Not answered if the handshake with the agent
+    /// never completed.
     HandOver(oneshot::Sender<AgentLink>),
     Stay,
     /// Requests the execs that arrived in this migration. Answered only once, and only for that
@@ -111,7 +112,8 @@ pub enum ExactlyOnce {
     /// Starts an exec.
     Start(ExecSink, ToExec),
     Send(u32, ToExec),
-    /// Sends nothing. Acts as a barrier for all earlier requests.
+    /// Sends nothing. Its acknowledgement shows that all earlier requests will reach the guest
+    /// agent.
     Nothing,
 }
 
@@ -157,7 +159,8 @@ pub struct Queues {
     pub inherited: Option<(MigrationNumber, Box<AgentLink>)>,
 }
 
-/// Builds a clock message. Its timestamp is updated when the message is actually sent.
+/// Builds the message that sets the guest's clock. Its timestamp is refreshed when the message is
+/// actually sent.
 pub fn time() -> HostToGuest {
     HostToGuest::Clock { unix_ns: berth_node_base::clock::now().0.saturating_mul(1_000_000) }
 }
@@ -179,7 +182,8 @@ pub async fn run(
     }
     loop {
         let Ok(stream) = machine.guest_link().await else {
-            // Either the VM is stopping, which also ends this task, or the hypervisor is frozen.
+            // Connecting to the guest agent failed, so retry. Either the VM is stopping, which also
+            // ends this task, or the hypervisor process is frozen.
             tokio::time::sleep(RETRY).await;
             if link.is_unresponsive() && events.send(GuestEvent::Silent).await.is_err() {
                 return;
@@ -206,7 +210,7 @@ struct GuestLinkTask {
     running: bool,
     size: Option<(u16, u16)>,
     frozen: Option<bool>,
-    /// Resource limits that replace the limits from the setup.
+    /// Updated resource limits for the container, which replace those in the setup message.
     limits: Option<Box<Limits>>,
     waiting: VecDeque<HostToGuest>,
     /// Number of stdin bytes sent. `stdin_upto` is the offset up to which the agent has granted
@@ -214,12 +218,12 @@ struct GuestLinkTask {
     stdin_sent: u64,
     stdin_upto: u64,
     stdin: Option<Stdin>,
-    /// The exit status and health that the agent reported. They are saved for a migration, because
-    /// the agent does not repeat them to the target.
+    /// The container's exit status, as the guest agent reported it. This and `health` are passed to
+    /// a migration's target host, because the agent does not report them again.
     exited: Option<ExitStatus>,
     health: Option<HealthReport>,
-    /// `Some` while the link is handed over. Holds the exactly-once requests that wait for the
-    /// migration's outcome.
+    /// Exactly-once requests that are held back until a migration's outcome is known. `Some` from
+    /// the time that the link's state is saved for the target host.
     deferred: Option<Vec<(ExactlyOnce, oneshot::Sender<()>)>>,
     arrivals: Option<(MigrationNumber, Vec<ExecReceivers>)>,
     samples: Vec<oneshot::Sender<Sample>>,
@@ -275,7 +279,8 @@ impl GuestLinkTask {
         loop {
             self.flush_queue();
             let is_handed_over = self.deferred.is_some();
-            // Keep accepting requests during a handover, so that `Stay` gets through.
+            // After the link's state is saved for a migration, accept requests even if the queue is
+            // full. Otherwise `Stay`, which resumes the link after an abort, could not get through.
             let has_capacity = self.waiting.len() < WAITING_MAX || is_handed_over;
             let takes_stdin = self.stdin.is_none() && self.running && !is_handed_over;
             let outgoing = self.endpoint.outgoing();
@@ -323,9 +328,9 @@ impl GuestLinkTask {
         }
     }
 
-    /// Returns an error message if the agent is too old for these mounts, or for NICs if any were
-    /// requested. An old agent would create a directory named after each volume's mount string.
-    /// Because such an agent never gets a volume, it is never sent `GrowVolume` either.
+    /// Returns an error message if the guest agent is too old for these mounts, or for NICs if any
+    /// were requested. An agent without volume support would misread a volume's mount string as a
+    /// directory to create. This check also ensures that such an agent is never sent `GrowVolume`.
     fn unsupported_feature(&self, mounts: &[String]) -> Option<&'static str> {
         let is_volume = |text: &String| matches!(Mount::read(text), Mount::Volume(_));
         if self.is_older_than(VOLUMES_SINCE) && mounts.iter().any(is_volume) {
@@ -350,8 +355,9 @@ impl GuestLinkTask {
         self.endpoint.protocol().is_some_and(|protocol| protocol < since)
     }
 
-    /// Sends the time and requests a sample. A guest's clock drifts, and stops while its VM is
-    /// paused. An unresponsive agent is skipped, because the time would be stale when it arrived.
+    /// Sets the guest's clock, which drifts and stops while the VM is paused, and requests a usage
+    /// sample. Does nothing while the agent is unresponsive, because the time would be stale when
+    /// it arrived.
     fn tick(&mut self) {
         if !self.running || self.sample_requested_at.is_some() {
             return;

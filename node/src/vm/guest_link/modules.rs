@@ -8,7 +8,8 @@ use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::path::Path;
 
 impl GuestLinkTask {
-    /// Drops the request if many messages are waiting, so that a guest cannot fill the node's memory.
+    /// Sends the guest the requested part of a kernel module. Drops the request if many messages
+    /// are already queued for the guest, so that a guest cannot fill the node's memory.
     pub(super) async fn serve_module(&mut self, request: Box<ModuleRequest>) {
         if self.waiting.len() >= WAITING_MAX / 2 {
             return;

@@ -99,9 +99,9 @@ impl GuestLinkTask {
             if let HostToGuest::Halt { seconds } = message {
                 let Some(protocol) = self.endpoint.protocol() else { return };
                 if protocol < HALTS_SINCE {
-                    // An older agent does not support `Halt`, which is a freeze with a timeout, so
-                    // send a plain `Freeze`. The container is then left frozen only if this node
-                    // dies.
+                    // An older guest agent does not support `Halt` (a freeze with a timeout), so
+                    // send a plain `Freeze`. The only drawback is that the container stays frozen
+                    // if this node dies before thawing it.
                     let frozen = *seconds > 0 || self.frozen == Some(true);
                     *message = HostToGuest::Freeze { frozen };
                 }
@@ -110,8 +110,9 @@ impl GuestLinkTask {
                 Ok(()) => drop(self.waiting.pop_front()),
                 Err(berth_wire::channel::Full::Window) => return,
                 Err(error) => {
-                    // Only the setup message can exceed the message size limit. The setup timeout
-                    // then fails the start.
+                    // Drop a message that exceeds the size limit. Only the setup message can be
+                    // that large, and without it the container's start fails with the setup
+                    // timeout.
                     tracing::error!(%error, "dropped a message to the guest agent");
                     self.waiting.pop_front();
                 }

@@ -35,7 +35,8 @@ fn seeds() -> [Vec<GuestToHost>; 2] {
 
 #[test]
 fn arbitrary_guest_messages_keep_node_buffers_bounded() {
-    // The credit granted to a guest bounds the data that it can have in flight.
+    // The memory limit below can hold because flow control bounds the data that a guest may have in
+    // flight.
     let fuzz = Fuzz::new(seeds().map(|decoded| codec::encode(&decoded)));
     fuzz.with_memory(8 << 20, 64).run(|input| -> Result<(), berth_wire::codec::CodecError> {
         let decoded: Vec<GuestToHost> = codec::decode(input, TO_HOST_MESSAGE_MAX)?;

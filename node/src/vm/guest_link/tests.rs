@@ -62,7 +62,8 @@ fn older_agent_gets_no_clock_updates_and_plain_freeze_instead_of_timed_freeze() 
         link.enqueue(GuestLinkRequest::Send(HostToGuest::Halt { seconds }));
         assert_eq!(delivered_messages(&mut link, &mut agent), [HostToGuest::Freeze { frozen }]);
     }
-    // A container that the user has paused stays paused.
+    // Ending a temporary freeze (`Halt` with 0 seconds) must not thaw a container that the user has
+    // paused.
     link.enqueue(GuestLinkRequest::Freeze(true));
     link.enqueue(GuestLinkRequest::Send(HostToGuest::Halt { seconds: 0 }));
     let paused = HostToGuest::Freeze { frozen: true };
@@ -214,7 +215,8 @@ fn link_handover_keeps_execs_detaches_guest_operations_and_defers_late_requests(
     assert_eq!(receivers.from.stdin_sent, 5);
     assert_eq!(receivers.messages.try_recv(), Ok(FromExec::Started { pid: 9 }));
 
-    // If the migration is aborted instead, the source sends the deferred request.
+    // If the migration is aborted, the source host sends the guest the request that it held back
+    // during the migration.
     source.enqueue(GuestLinkRequest::Stay);
     assert!(late.try_recv().is_ok());
     assert_eq!(source.waiting.back(), Some(&to(1, ToExec::Eof)));

@@ -22,7 +22,7 @@ pub(super) fn ending(cause: PowerOffCause, event: LifecycleEvent, now: Timestamp
             | PowerOffCause::LostWithHost
             | PowerOffCause::LostDisk => seek(cause, last_words),
         },
-        // The process exited by itself during the power-off.
+        // The container's process exited by itself while the VM was being powered off.
         LifecycleEvent::Agent(GuestAgentEvent::ProcessExited(exit)) => {
             (LifecycleState::Ending { cause: PowerOffCause::Known(exited(exit, now)) }, vec![])
         }

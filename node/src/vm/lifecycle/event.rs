@@ -16,7 +16,8 @@ pub enum LifecycleEvent {
     Left(PreviousState),
     Machine(HypervisorEvent),
     Agent(GuestAgentEvent),
-    /// The exit status and exit time from the log's last record, if it has them.
+    /// The result of searching the run's log: the exit status and exit time from its last record,
+    /// if that record has them.
     Sought(Option<(Exit, Timestamp)>),
     Expired(Timer),
     /// A task that the actor started has completed.
@@ -34,7 +35,7 @@ pub enum MigrationEvent {
     Moved,
 }
 
-/// An order to the node.
+/// An order to stop or kill the run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OrderEvent {
     Stop(StopOrder),
@@ -42,7 +43,7 @@ pub enum OrderEvent {
     Kill,
 }
 
-/// The state that a previous node process left behind.
+/// The state in which a previous node process left a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PreviousState {
     /// The run's exit has already been recorded.
@@ -64,19 +65,21 @@ pub enum HypervisorEvent {
     SlotTaken,
     Launched,
     LaunchFailed(Exit),
-    /// Response to [`LifecycleAction::AskExecuting`]. Also `false` if the hypervisor does not
-    /// respond.
+    /// Whether the VM is executing, in response to [`LifecycleAction::AskExecuting`]. Also `false`
+    /// if the hypervisor does not respond.
     Executing(bool),
-    /// Response to [`LifecycleAction::LookForEnd`]. Also `false` if the log cannot be read.
+    /// Whether the run's log has an exit record, in response to [`LifecycleAction::LookForEnd`].
+    /// Also `false` if the log cannot be read.
     EndLogged(bool),
     /// The guest has written more to the log than its flow-control credit allows.
     LogOverflow,
     /// The process's final output could not be written to the log.
     OutputLost,
-    /// See `RunningVm::has_lost_disk`.
+    /// An open disk of the VM has become unusable, as after its NFS locks expired. See
+    /// `RunningVm::has_lost_disk`.
     LostDisk,
-    /// The hypervisor process has exited, with the last output of the hypervisor and the guest
-    /// kernel.
+    /// The hypervisor process has exited. `last_words` is the last output of the hypervisor and the
+    /// guest kernel.
     Gone {
         last_words: String,
     },
@@ -126,8 +129,8 @@ impl Timer {
 /// An operation for the actor to execute.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LifecycleAction {
-    /// Determine the previous state: resolve any undecided or incoming migration, then check for a
-    /// recorded exit, then for a running VM.
+    /// Determine the state in which a previous node process left the run: resolve any undecided or
+    /// incoming migration, then check for a recorded exit, then for a running VM.
     FindWhatIsLeft,
     Prepare,
     /// Wait for a boot slot.

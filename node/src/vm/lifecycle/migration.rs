@@ -29,19 +29,22 @@ pub(super) fn sending(
         }
         return (state, actions);
     }
-    // The agent is expected to be unresponsive while its VM is paused. It is polled again later.
+    // An unresponsive guest agent does not abort the migration, because the migration pauses the
+    // VM. The agent is polled again later.
     let is_expected = matches!(
         event,
         LifecycleEvent::Agent(GuestAgentEvent::Silent) | LifecycleEvent::Migrating(_)
     );
     let would_act = running(started_at, Stopping::No, event.clone(), now, deadlines).1;
-    // Hold at most one agent event, because a guest can send any number of them.
+    // Defer at most one guest agent event until the migration ends, so that a guest cannot grow the
+    // `held` list without limit.
     let is_agent_event = |event: &LifecycleEvent| matches!(event, LifecycleEvent::Agent(_));
     let is_held =
         held.contains(&event) || (is_agent_event(&event) && held.iter().any(is_agent_event));
     if !is_expected && !would_act.is_empty() && !is_held {
         actions.push(LifecycleAction::GiveUp);
-        // Powering off is correct whichever host owns the run, and must not wait for a datastore.
+        // Carry out a kill at once instead of waiting for the migration's outcome, which needs the
+        // datastore. Powering off the local VM is correct whichever host owns the run.
         actions.extend(
             (event == LifecycleEvent::Order(OrderEvent::Kill)).then_some(LifecycleAction::PowerOff),
         );

@@ -71,8 +71,8 @@ pub enum LifecycleState {
     Preparing {
         wish: DeferredOrder,
     },
-    /// The run waits for a boot slot. A host that boots too many VMs at once would time out on all
-    /// of them.
+    /// The run waits for a boot slot. Slots limit concurrent boots, because all of them would time
+    /// out if a host booted too many VMs at once.
     Queued,
     /// The hypervisor is starting.
     Launching {
@@ -121,7 +121,8 @@ pub enum LifecycleState {
     },
 }
 
-/// An order that arrived when it could not be acted on yet.
+/// The order (run, stop or kill) to carry out once the run leaves a state in which it cannot act on
+/// orders.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeferredOrder {
     Run,

@@ -4,7 +4,7 @@ use berth_model::{Exit, Timestamp};
 use berth_node_hypervisor::Deadlines;
 use serde::{Deserialize, Serialize};
 
-/// The outcome that is reported and stored beside the container.
+/// A run's outcome, which is reported to the cell and stored in the container's directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunOutcome {
     pub kind: RunOutcomeKind,
@@ -81,7 +81,8 @@ impl PowerOffCause {
         }
     }
 
-    /// Adds an error about lost output to a known exit that has no other error.
+    /// If the process's exit status is known and has no error yet, adds the error that the end of
+    /// its output was lost.
     pub fn without_all_output(mut self) -> PowerOffCause {
         if let PowerOffCause::Known(verdict) = &mut self
             && verdict.exit.error.is_empty()
@@ -91,7 +92,8 @@ impl PowerOffCause {
         self
     }
 
-    /// Returns the outcome to report when the log has no exit record.
+    /// Returns the run's outcome for this power-off cause. Used when the run's log has no exit
+    /// record.
     pub fn verdict(self, last_words: &str, now: Timestamp, deadlines: &Deadlines) -> RunOutcome {
         let last_output = if last_words.is_empty() {
             String::new()

@@ -54,7 +54,8 @@ pub(super) fn running(
             Stopping::No | Stopping::Asked(_) => unchanged,
         },
         LifecycleEvent::Machine(HypervisorEvent::EndLogged(ended)) => match stopping {
-            // The agent sends no message until it has flushed its disks, so allow more time.
+            // The log shows that the killed process has exited. The guest agent reports that only
+            // after flushing its disks, so allow more time.
             Stopping::Killing if ended => {
                 let actions = vec![LifecycleAction::Arm(Timer::End, deadlines.silence)];
                 (LifecycleState::Running { started_at, stopping: Stopping::Settling }, actions)

@@ -50,8 +50,9 @@ pub(super) fn adopting(
             DeferredOrder::Stop(_) | DeferredOrder::Kill => never_started(deferred, now, deadlines),
         },
         LifecycleEvent::Left(PreviousState::Nothing { launched: true }) => {
-            // If the process exited, the log has its exit status. If the log has none, report the
-            // run as lost, which is safer than assuming that the process never ran.
+            // The run's VM was launched but is gone, so search the log for the process's exit
+            // status. Without one, the run is reported as lost, which is safer than assuming that
+            // the process never ran.
             seek(PowerOffCause::LostWithHost, String::new())
         }
         LifecycleEvent::Left(PreviousState::Machine { started_at }) => match (deferred, started_at)
@@ -59,8 +60,9 @@ pub(super) fn adopting(
             (DeferredOrder::Kill, _) => {
                 power_off(PowerOffCause::Ordered { code: 137, started: started_at.is_some() })
             }
-            // The process may have started while no node was running, so a stop must reach the
-            // agent.
+            // No start is recorded, but the process may have started while no node was running.
+            // Resume in `SettingUp`, where a stop goes through the guest agent instead of cutting
+            // the power.
             (DeferredOrder::Run, None) => {
                 (LifecycleState::SettingUp { stop: None }, boot(deadlines).1)
             }
@@ -245,7 +247,8 @@ pub(super) fn setting_up(
         LifecycleEvent::Machine(HypervisorEvent::LogOverflow) => {
             power_off(PowerOffCause::LogOverflow)
         }
-        // The previous node process never delivered the setup message.
+        // The guest agent is still waiting for the container's spec, so the previous node process
+        // never delivered the setup message.
         LifecycleEvent::Agent(GuestAgentEvent::Idle) => match stop {
             None => set_up(deadlines),
             Some(order) => power_off(stopped_early(order)),
@@ -294,7 +297,8 @@ fn early_agent_event(
         }
         GuestAgentEvent::ProcessExited(exit) => power_off(PowerOffCause::Known(exited(exit, now))),
         GuestAgentEvent::Broken(text) => power_off(PowerOffCause::Broken(text)),
-        // The boot or setup timer is already running.
+        // Ignore these events: the boot or setup timer is already running, and fails the start if
+        // the guest makes no progress.
         GuestAgentEvent::Idle | GuestAgentEvent::Starting | GuestAgentEvent::Silent => {
             (unchanged, vec![])
         }
@@ -325,14 +329,15 @@ fn never_started(deferred: DeferredOrder, now: Timestamp, deadlines: &Deadlines)
     record(deferred.cause().verdict("", now, deadlines))
 }
 
-/// Returns the cause for a stop before the process has started. There is no process to signal, so
-/// the exit code is the code that the signal would have produced.
+/// Returns the power-off cause for a stop that arrives before the container's process has started.
+/// There is no process to signal, so the exit code is set to 128 plus the signal number.
 fn stopped_early(order: StopOrder) -> PowerOffCause {
     PowerOffCause::Ordered { code: 128 + i32::from(order.signal), started: false }
 }
 
 impl DeferredOrder {
-    /// Merges a new order into the deferred order. A kill is never overridden.
+    /// Returns the order to defer after the new `order` has arrived. A kill is never replaced by a
+    /// stop.
     fn after(self, order: &OrderEvent) -> DeferredOrder {
         match (self, order) {
             (DeferredOrder::Kill, _) | (_, OrderEvent::Kill) => DeferredOrder::Kill,

@@ -1,4 +1,5 @@
-//! Tests that in every order of events a run ends and produces one terminal fact.
+//! Tests that, for any sequence of events, a run ends and reports exactly one exit or start
+//! failure.
 
 mod migration;
 mod random;

@@ -18,7 +18,7 @@ pub(in crate::vm) struct AbortConditions {
 }
 
 impl AbortConditions {
-    /// The migration's timeout starts with this call.
+    /// Creates the abort conditions of a migration, and starts its timeout.
     pub fn new(
         order: MigrationOrder,
         orders_receiver: watch::Receiver<RunOrders>,

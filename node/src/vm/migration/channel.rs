@@ -17,11 +17,12 @@ const MESSAGES: usize = 16;
 /// Maximum length of an abort reason from the other node, in characters.
 const REASON_MAX: usize = 1000;
 
-/// This node's channels that the stream thread has not taken yet. Clones share the state.
+/// This node's migration channels that the stream thread has not yet taken to connect them to the
+/// other host. Clones share the state.
 #[derive(Clone, Debug, Default)]
 pub struct MigrationChannels(Arc<watch::Sender<Vec<MigrationChannel>>>);
 
-/// A channel that waits for the stream thread to connect it.
+/// A migration's message channel, waiting for the stream thread to connect it to the other host.
 #[derive(Debug)]
 pub struct MigrationChannel {
     pub container: ContainerId,
@@ -62,7 +63,7 @@ impl MigrationChannels {
             if let Some(taken) = taken {
                 return taken;
             }
-            // Cannot fail, because `self` owns the sender.
+            // The wait cannot fail, because `self` owns the watch channel's sender.
             let _ = opened.changed().await;
         }
     }
@@ -81,7 +82,8 @@ impl ChannelEnd {
         if self.sender.send(message).await.is_ok() {
             return Ok(());
         }
-        // The peer may have sent an abort reason before closing, so read until an error.
+        // The send failed because the channel is closed. Drain the received messages until one
+        // yields an error, so that any abort reason from the other host is the error returned.
         loop {
             self.receive().await?;
         }
@@ -99,7 +101,8 @@ impl ChannelEnd {
     }
 
     pub fn give_up(self, reason: &str) {
-        // If the queue is full, closing the connection also signals the abort.
+        // If the queue is full, the abort message is lost. The other host still notices the abort,
+        // because dropping `self` closes the connection.
         let _ = self.sender.try_send(Handover::GivenUp(reason.to_owned()));
     }
 }

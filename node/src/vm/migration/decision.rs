@@ -16,8 +16,8 @@ use berth_node_base::files::sync_directory;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Records `decision` unless a decision already exists, and returns the decision in effect. Returns
-/// `None` if the container VM's directory was removed.
+/// Records `decision` (moved or stayed) as the migration's outcome unless one is already recorded,
+/// and returns the recorded outcome. Returns `None` if the container VM's directory was removed.
 pub fn propose(
     directory: &Path,
     number: MigrationNumber,
@@ -26,7 +26,8 @@ pub fn propose(
     let created = std::os::unix::fs::symlink(decision.word(), path(directory, number));
     match (read(directory, number)?, created) {
         (Some(decided), _) => Ok(Some(decided)),
-        // If the parent directory is also missing, the datastore is not mounted, which is an error.
+        // The container's directory counts as removed only if its parent exists. Otherwise the
+        // datastore is not mounted, which is an error.
         (None, Err(error))
             if error.kind() == io::ErrorKind::NotFound
                 && directory.parent().is_some_and(Path::is_dir) =>

@@ -55,7 +55,8 @@ impl OutgoingFiles {
             let chunk = off_thread(move || next_chunk(&path, from)).await;
             let (offset, bytes, length) = chunk.map_err(MigrationError::SourceDatastore)?;
             let count = bytes.len() as u64;
-            // Stop at the initial length, because a guest may write faster than this sends.
+            // Stop at the length that the file had when this call began, because the guest may
+            // append to it faster than it is sent.
             end = end.min(length);
             self.0.insert(name.to_owned(), offset + count);
             let chunk = Handover::File { name: name.to_owned(), offset, bytes };
@@ -90,7 +91,8 @@ impl IncomingFiles {
         let path = self.directory.join(&name);
         self.written.insert(name);
         let write = move || {
-            // Do not replace the file, because the target VM may already have the log open.
+            // Write into the existing file instead of replacing it. The file may be the run's log,
+            // which the target's QEMU may already have open.
             let file = File::options().write(true).create(true).truncate(false).open(path)?;
             if file.metadata()?.len() < offset {
                 file.set_len(offset)?;
@@ -122,7 +124,8 @@ pub(super) fn list(directory: &Path) -> io::Result<Vec<String>> {
     Ok(names.filter(|name| is_transferred(name)).collect())
 }
 
-/// Removes the files that an unfinished migration may have left. Decision links are kept. Blocks.
+/// Removes the files that an unfinished storage migration may have left in a container's directory.
+/// Keeps the symlinks that record migration outcomes. Blocks.
 pub(super) fn remove_leftovers(directory: &Path) -> io::Result<()> {
     for entry in fs::read_dir(directory)? {
         let entry = entry?;

@@ -77,11 +77,11 @@ pub struct MigrationDirective {
     pub part: MigrationRole,
     /// Migration channels that wait for the stream thread to connect them.
     pub passages: MigrationChannels,
-    /// Mirror copies of the volumes that migrate with the run.
+    /// For each volume that migrates with the run, its copy on the target datastore.
     pub twins: Vec<MirrorCopy>,
 }
 
-/// The owner of a run, as far as this host knows.
+/// The host that owns a run, as far as this host knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RunOwner {
     Here,
@@ -90,7 +90,7 @@ pub enum RunOwner {
     At(HostId),
 }
 
-/// This host's resources for a run while the migration is undecided.
+/// This host's VM, connection and other state for a migration whose outcome is undecided.
 pub(super) struct MigrationParticipant {
     pub settings: Arc<VmSettings>,
     pub part: MigrationRole,
@@ -103,7 +103,8 @@ pub(super) struct MigrationParticipant {
     pub is_stuck: bool,
     channel: Option<ChannelEnd>,
     orders_receiver: watch::Receiver<RunOrders>,
-    /// On a target, the source's decision, once it is known.
+    /// On the target host of a migration that copies the delta disk, the source host's decision
+    /// whether the run moved. `None` until it is known.
     granted: Option<MigrationDecision>,
 }
 
@@ -115,8 +116,8 @@ pub(super) enum CopyWork {
     Nothing,
 }
 
-/// Resolves a migration on a host that has no state for the run. `directory` is the container VM's
-/// directory.
+/// Aborts a migration unless its outcome is already recorded, and returns the outcome to report.
+/// For a host that has no state for the run. `directory` is the container VM's directory.
 pub async fn settle_without_run(
     directory: PathBuf,
     container: ContainerId,
@@ -130,7 +131,7 @@ pub async fn settle_without_run(
 }
 
 impl MigrationRole {
-    /// Returns the run's owner after this decision.
+    /// Returns the host that owns the run if the migration ends with `decision`.
     pub fn owner_after(&self, decision: MigrationDecision) -> RunOwner {
         match (self.side.keeps(decision), self.side) {
             (true, _) => RunOwner::Here,
@@ -251,7 +252,8 @@ impl MigrationParticipant {
 
     async fn release_vm(&mut self) -> MigrationInput {
         if let Some(machine) = self.machine.take() {
-            // Cut the power without an orderly shutdown, because the other host owns the disks.
+            // Power off this host's VM without an orderly hypervisor shutdown, because the other
+            // host owns the disks.
             machine.cut_power().await;
             machine.ended().await;
         }

@@ -28,7 +28,8 @@ use tokio::time::timeout;
 /// ownership.
 const ASKED_FILE: &str = "asked";
 
-/// On the source, answers a target that has received everything: records "moved" and sends `Yours`.
+/// On the source host, answers the target's report that it has received the whole VM: records the
+/// outcome "moved" and sends `Yours`, which passes ownership of the run to the target.
 pub(super) async fn grant(
     channel: &mut ChannelEnd,
     settings: &VmSettings,
@@ -44,7 +45,9 @@ pub(super) async fn grant(
 }
 
 impl MigrationParticipant {
-    /// Returns the decision that this host may record, given that it proposes `proposed`.
+    /// Returns the migration outcome that this host may record. That is `proposed`, except on the
+    /// target of a migration that copies the delta disk, which may have to get the outcome from the
+    /// source host or the cell.
     pub(super) async fn granted(&mut self, proposed: MigrationDecision) -> MigrationDecision {
         if self.part.side == MigrationSide::Source || self.part.order.copies.delta.is_none() {
             return proposed;
@@ -69,8 +72,8 @@ impl MigrationParticipant {
             channel.send(Handover::HasAll).await?;
             channel.receive().await
         };
-        // An abort from the source proves nothing, because the source may already have recorded
-        // "moved".
+        // Only `Yours` settles the outcome. After any other reply, even an abort, wait for the
+        // cell, because the source host may already have recorded "moved".
         if matches!(timeout(IDLE_TIMEOUT, answer).await, Ok(Ok(Handover::Yours))) {
             return MigrationDecision::Moved;
         }
@@ -93,14 +96,15 @@ impl MigrationParticipant {
         let decided = self.orders_receiver.wait_for(|orders| decision_of(orders).is_some()).await;
         match decided.ok().and_then(|orders| decision_of(&orders)) {
             Some(decision) => decision,
-            // This node is shutting down. The next node process continues to wait.
+            // The order channel closed, so this node is shutting down. The next node process
+            // resumes waiting for the cell's decision.
             None => std::future::pending().await,
         }
     }
 }
 
-/// Returns the decision that the cell's orders imply. A cancellation or a timeout implies no
-/// decision.
+/// Infers a migration's outcome on the target host from the cell's orders for the run. Returns
+/// `None` if they do not show it, as when the migration was only cancelled or has timed out.
 fn decision_of(orders: &RunOrders) -> Option<MigrationDecision> {
     match orders.is_ours {
         Some(true) => Some(MigrationDecision::Moved),
@@ -196,7 +200,8 @@ mod tests {
                 (orders.is_ours, orders.kill) = (source_received.then_some(true), !source_received);
             });
             assert_eq!(next.settle(CopyWork::Nothing).await.decision, decided);
-            // The decision is recorded, so later orders from the cell cannot change it.
+            // The migration's outcome is already recorded, so later orders from the cell cannot
+            // change it.
             orders.send_modify(|orders| orders.is_ours = Some(!source_received));
             assert_eq!(
                 participant(MigrationSide::Target).settle(CopyWork::Nothing).await.decision,

@@ -25,11 +25,11 @@ use tokio::time::{Instant, timeout};
 
 /// Timeout for the source's next message. An active source sends several messages per second.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum time to wait for the source's migration statistics. The wait delays reporting the move
-/// to the cell.
+/// Maximum time for which the target host waits for the source's migration statistics. Short,
+/// because the wait delays reporting the completed migration to the cell.
 const COST_TIMEOUT: Duration = Duration::from_millis(250);
-/// Time to wait for a VM that stopped accepting state to exit, so that its last output can be
-/// reported.
+/// If the target's hypervisor stops accepting the migration stream, the time to wait for it to
+/// exit, so that its last output can be included in the error.
 const FINAL_MESSAGE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(in crate::vm) struct Receiving {
@@ -88,7 +88,8 @@ impl Receiving {
         records::save_base(&settings.run_directory, &plan.base)
             .map_err(MigrationError::TargetRunDirectory)?;
         storage.create_directories(&self.mirrors).await?;
-        // If both hosts share the directory, the base disk may already exist.
+        // Request the base disk only if it belongs in the container's directory and is missing
+        // there. It may exist already if both hosts share that directory.
         let lacks_base = plan.base.starts_with(&settings.directory) && !plan.base.exists();
         self.abort_conditions.during(storage.fetch_files(channel, lacks_base)).await?;
         storage.make_disks(self.hypervisor.as_ref(), &plan).await?;
@@ -111,8 +112,9 @@ impl Receiving {
             .abort_conditions
             .during(receive_state(channel, machine.as_ref(), state, storage))
             .await?;
-        // QEMU opened the log before the source wrote its last output, and would otherwise append
-        // at the stale file size.
+        // Reopen the VM's files, so that NFS refreshes their sizes. The target's QEMU opened the
+        // log before the source wrote its last output, and would otherwise append at the stale file
+        // size.
         let reopened = async {
             let pushed = super::sending::flush_to_datastore(&settings).await;
             pushed.map_err(MigrationError::TargetDatastore)
@@ -137,8 +139,9 @@ impl Receiving {
     }
 }
 
-/// Checks that the target VM has all of the source's CPU features. QEMU omits the features of a
-/// named CPU model, or of `host`, that this host lacks.
+/// Checks that the target VM has all of the source VM's CPU features. Using the same CPU model (a
+/// named model or `host`) does not ensure that, because QEMU omits the features that this host
+/// lacks.
 async fn require_cpu(source: &MachineModel, machine: &dyn RunningVm) -> Result<(), MigrationError> {
     let own = machine.model().await.map_err(MigrationError::QueryTargetVm)?;
     match own.as_ref().and_then(|own| source.missing_in(own)) {

@@ -37,7 +37,8 @@ impl ChannelEnd {
                         continue;
                     };
                     let Some(writer) = writers.get_mut(usize::from(position)) else { return };
-                    // Ignore write errors: the stream's reader reports that it has ended.
+                    // Ignore write errors: the task that reads from the same disk stream detects
+                    // its end and reports that.
                     let _ = match bytes.is_empty() {
                         true => writer.shutdown().await,
                         false => writer.write_all(&bytes).await,

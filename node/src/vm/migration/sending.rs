@@ -24,8 +24,9 @@ use tokio::io::AsyncReadExt as _;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 
-/// Maximum number of bytes that the target has not yet acknowledged. A quarter of this did not
-/// shorten the downtime, and nearly doubled the copy time.
+/// Maximum number of bytes of VM state sent but not yet acknowledged by the target host. In
+/// measurements, a window a quarter this size did not shorten the downtime, and nearly doubled the
+/// copy time.
 const WINDOW: u64 = 1 << 20;
 /// Timeout for the target's next message. The guest may be paused for this entire time.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -81,8 +82,8 @@ impl Sending {
             }
             let offer = HandoverOffer { shape, started_at: *started_at, log_credit: *log_credit };
             channel.send(Handover::Offer(Box::new(offer))).await?;
-            // The link can be handed over only after its handshake with the agent, so make one
-            // round trip.
+            // Make one round trip to the guest agent, to ensure that the guest link's handshake is
+            // complete. Only then can the link's state be saved for the target host.
             let _ = ask(requests, GuestLinkRequest::Sample).await;
             storage.send_files(channel, mirrors).await?;
             storage.mirror(channel, machine.as_ref()).await?;
@@ -130,7 +131,8 @@ async fn report_progress(
     loop {
         tokio::time::sleep(PROGRESS_INTERVAL).await;
         if let Some(progress) = machine.progress(memory).await {
-            // If the queue is full, drop this report. The next report supersedes it.
+            // If the channel to the agent is full, drop this migration progress report. The next
+            // one supersedes it.
             let _ = facts.try_send(Fact::VmMoving { container, number, progress });
         }
     }

@@ -27,7 +27,7 @@ pub enum MigrationSide {
     Target,
 }
 
-/// Whether the run moved or stayed.
+/// The outcome of a migration: the run moved to the target host, or stayed on the source host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MigrationDecision {
     Moved,
@@ -35,11 +35,11 @@ pub enum MigrationDecision {
     Stayed,
 }
 
-/// The decision and the reason for it.
+/// A migration's outcome, with the reason if it was aborted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MigrationResult {
     pub decision: MigrationDecision,
-    /// The reason for the abort, if the run stayed.
+    /// The reason why the migration was aborted, if the VM stayed on the source host.
     pub reason: String,
 }
 
@@ -47,8 +47,8 @@ pub struct MigrationResult {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MigrationMachineState {
     New,
-    /// Reading any existing decision. The other host may already have aborted the migration, or
-    /// this host may have completed it before a reboot.
+    /// Checking the datastore for an already recorded outcome. The other host may have aborted the
+    /// migration, or this host may have completed it before a reboot.
     Looking,
     Copying,
     Proposing {
@@ -67,7 +67,8 @@ pub enum MigrationInput {
     /// The migration must be aborted, for this reason.
     Trouble(String),
     Decided(MigrationDecision),
-    /// No decision exists, or it cannot be read or written at the moment.
+    /// No outcome of the migration is recorded on the datastore, or the record cannot be read or
+    /// written at the moment.
     Undecided,
     Acted,
 }
@@ -75,10 +76,11 @@ pub enum MigrationInput {
 /// An operation for the caller to execute.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MigrationAction {
-    /// Read the decision, if there is one.
+    /// Read the migration's outcome from the datastore, if one is recorded.
     Look,
     Copy,
-    /// Write this decision unless a decision exists, then read the decision in effect.
+    /// Record this outcome on the datastore unless one is already recorded, then read back the
+    /// recorded outcome.
     Propose(MigrationDecision),
     /// This host owns the run, so resume its VM.
     GoOn,
@@ -111,8 +113,8 @@ pub fn step(
         (MigrationMachineState::Proposing { reason }, MigrationInput::Decided(decision)) => {
             act(decision, reason)
         }
-        // Retry with "stayed". If the earlier "moved" was written after all, the retry reads it
-        // back.
+        // Recording the proposed outcome failed, so propose "stayed". If an earlier proposal of
+        // "moved" was written after all, this attempt reads it back and it takes effect.
         (MigrationMachineState::Proposing { reason }, _) => {
             propose(MigrationDecision::Stayed, reason)
         }
@@ -139,7 +141,8 @@ pub fn step(
             | MigrationMachineState::Copying,
             MigrationInput::Trouble(reason),
         ) => propose(MigrationDecision::Stayed, reason),
-        // Even the target's report that it resumed counts only if the datastore confirms it.
+        // On any other event, propose "stayed", even on the target's report that it resumed the VM.
+        // If the target really recorded "moved" on the datastore, the proposal reads that back.
         (
             MigrationMachineState::New
             | MigrationMachineState::Looking
@@ -150,7 +153,7 @@ pub fn step(
 }
 
 impl MigrationSide {
-    /// Returns whether this side owns the run after `decision`.
+    /// Returns whether this side owns the run if the migration ends with `decision`.
     pub fn keeps(self, decision: MigrationDecision) -> bool {
         decision != self.loses_by()
     }

@@ -28,8 +28,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Interval for checking whether the disk mirrors are in sync. The target must respond at each
-/// check.
+/// Interval at which the source host checks whether the disk mirrors are in sync, and whether the
+/// target host still responds.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The source's side of a storage migration.
@@ -107,8 +107,8 @@ impl StorageSender {
             .map_err(MigrationError::from_mirror_job)?;
         loop {
             let in_sync = mirroring.is_in_step().await.map_err(MigrationError::from_mirror_job);
-            // Check the target first: a lost target is a more useful error than the mirror failure
-            // that it causes.
+            // Check that the target host responds before returning any error in `in_sync`. A lost
+            // target is a more useful error than the mirror failure that it causes.
             timeout(IDLE_TIMEOUT, request_sync(channel))
                 .await
                 .map_err(|_| MigrationError::TargetUnresponsive)??;
@@ -119,8 +119,8 @@ impl StorageSender {
         }
     }
 
-    /// Completes the disk mirrors. Runs concurrently with the transfer of the VM's state, whose
-    /// final part waits for it.
+    /// Completes the disk mirror jobs. Runs concurrently with the transfer of the VM's memory and
+    /// device state, whose final part waits until the mirrors are complete.
     pub async fn switch_over(&self, machine: &dyn RunningVm) -> Result<(), MigrationError> {
         if self.order.copies.is_empty() {
             return Ok(());
@@ -181,8 +181,8 @@ impl StorageReceiver {
         Ok(())
     }
 
-    /// Receives the run's files. `base` also requests the guest's base disk, because this host
-    /// cannot reach it.
+    /// Receives the run's files from the source host. Set `base` to also request the image's base
+    /// disk, if this host cannot reach it on a datastore.
     pub async fn fetch_files(
         &mut self,
         channel: &mut ChannelEnd,
@@ -268,7 +268,8 @@ impl StorageReceiver {
         mirroring(machine)?.has_taken().await.map_err(MigrationError::from_mirror_job)
     }
 
-    /// Removes the mirror copies after an aborted migration.
+    /// Removes the partial copies of the volumes from the target datastore after an aborted
+    /// migration.
     pub async fn discard(self) {
         let (container, copy_directories) = (self.settings.container, self.copy_directories);
         let removed =
@@ -298,7 +299,8 @@ impl MigrationParticipant {
     }
 }
 
-/// Lists the copied disks in the order that both sides use to identify them.
+/// Lists the disks that the migration copies. The source and target hosts identify a disk by its
+/// position in this list.
 fn disks(copies: &Copies) -> Vec<CopiedDisk> {
     let volumes = copies.volumes.iter().map(|(id, _)| CopiedDisk::Volume(*id));
     copies.delta.map(|_| CopiedDisk::Delta).into_iter().chain(volumes).collect()

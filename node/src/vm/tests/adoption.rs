@@ -133,7 +133,7 @@ async fn assert_shares_applied(fixture: &Fixture, handle: &VmHandle, cpu: u16) {
 async fn cpu_shares_apply_to_started_and_adopted_runs() {
     let mut fixture = Fixture::new("forever");
     let handle = fixture.start();
-    // Set the shares before the VM exists.
+    // Set the CPU shares before the VM has launched, to check that they are applied once it has.
     handle.set_cpu_shares(Shares { cpu: Some(50), memory: None });
     fixture.started().await;
     assert_shares_applied(&fixture, &handle, 50).await;

@@ -175,8 +175,8 @@ fn dhcp_nic_is_configured_only_after_valid_lease() {
     assert_eq!((nics[1].address, nics[1].lease), ([172, 19, 0, 7].into(), Some(lease)));
     assert_eq!(leases.fill(&attachments).nics[1].address, nics[1].address);
 
-    // The next node process learns the address from the cell. Only the guest knows the lease
-    // duration.
+    // After a node restart, the new node process learns the NIC's DHCP address from the cell, but
+    // not the lease's duration, which only the guest knows.
     let attachments = leases.fill(&attachments);
     let next = guest_nics(&NicLeases::of_running(&attachments), &attachments);
     let unknown = GuestLease { server: Ipv4Addr::UNSPECIFIED, seconds: 0 };

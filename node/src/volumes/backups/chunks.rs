@@ -45,7 +45,8 @@ pub fn pack(content: &[u8]) -> Vec<u8> {
 /// Decompresses a chunk. Returns `None` if it is malformed or does not match `digest`.
 pub fn unpack(packed: &[u8], digest: Digest) -> Option<Vec<u8>> {
     let (size, packed) = berth_lz4::uncompressed_size(packed).ok()?;
-    // Write access to the store must not be enough to exhaust the node's memory.
+    // Reject an oversized chunk before decompressing it. Otherwise anyone who can write to the
+    // backup store could exhaust the node's memory.
     if size as u64 > PIECE {
         return None;
     }

@@ -31,8 +31,9 @@ const CREDENTIALS: [Key; 7] = [
 pub struct Settings(Vec<(Key, String)>);
 
 impl Settings {
-    /// Uses the `AWS_*` environment variables only if the options contain no credentials, so that
-    /// variables meant for another account never mix into a complete configuration.
+    /// Builds the S3 settings from a backup store's options. Adds the `AWS_*` environment variables
+    /// only if the options contain no credentials, so that variables meant for another account
+    /// never mix into a complete configuration.
     pub fn new<'o>(
         options: impl IntoIterator<Item = (&'o String, &'o String)>,
         environment: impl IntoIterator<Item = (String, String)>,
@@ -47,8 +48,8 @@ impl Settings {
                 let key = name.to_ascii_lowercase().parse().ok()?;
                 (name.starts_with("AWS_") && !value.is_empty()).then_some((key, value))
             });
-            // If the options set an endpoint, ignore the S3-specific endpoint variable, which would
-            // override that option.
+            // If the options set an S3 endpoint URL, ignore the environment variable for
+            // `Key::S3Endpoint`, which would override that option.
             let has_endpoint = settings.get(Key::Endpoint).is_some();
             let variables = variables.filter(|(key, _)| !has_endpoint || *key != Key::S3Endpoint);
             settings.0.splice(..0, variables);

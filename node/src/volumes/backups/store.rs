@@ -36,8 +36,8 @@ const CORRUPT: &str = ".corrupt";
 const CHUNKS_IN_FLIGHT: usize = 4;
 /// Maximum number of folders that are listed concurrently.
 const LISTINGS_IN_FLIGHT: usize = 16;
-/// Separates a file's name from a random number in a temporary name, used until the data is synced.
-/// object_store ignores such files.
+/// Separator in the name of a temporary file, `<final name>#<random number>`, which holds the data
+/// until it is synced. The object_store crate ignores such files.
 const DRAFT: char = '#';
 
 #[derive(Clone)]
@@ -67,7 +67,7 @@ struct BackupManifest {
 struct ChunkListing {
     /// Each stored chunk, with its modification time.
     chunks: BTreeMap<Digest, Timestamp>,
-    /// Chunks that have a corruption marker.
+    /// Chunks that have a `.corrupt` marker. The next backup replaces them.
     marked: BTreeSet<Digest>,
 }
 
@@ -108,7 +108,8 @@ impl BackupStore {
         }
     }
 
-    /// Returns whether a backup with this name exists and belongs to this volume ID.
+    /// Returns whether a backup named `name` exists and was made from this volume, not from another
+    /// volume of the same name.
     pub async fn has(&self, volume: &Volume, name: &str) -> Result<bool, String> {
         let manifest =
             self.read_manifest(&self.folder(volume.endpoint(), &volume.name), name).await?;
@@ -132,7 +133,8 @@ impl BackupStore {
         Ok(backups)
     }
 
-    /// Returns the folder that holds the chunks of the backup `volume/name`, and its manifest.
+    /// Looks up the backup `volume/name`. Returns the folder that holds its chunks, and the
+    /// backup's manifest.
     async fn find(
         &self,
         endpoint: EndpointId,
@@ -242,16 +244,17 @@ impl BackupStore {
     }
 }
 
-/// Writes a file durably. object_store would rename it before its data is synced, so a power loss
-/// could leave a truncated chunk that the next backup relies on. Each write has its own temporary
-/// file, because an abandoned attempt may still be writing the same chunk.
+/// Writes a file durably. The object_store crate would rename the file into place before its data
+/// is synced, so a power loss could leave a truncated chunk that the next backup relies on. Each
+/// write uses its own temporary file, because an abandoned backup attempt may still be writing the
+/// same chunk.
 fn write_file(path: &std::path::Path, content: &[u8]) -> io::Result<()> {
     path.parent().map_or(Ok(()), fs::create_dir_all)?;
     let mut draft = path.as_os_str().to_owned();
     draft.push(format!("{DRAFT}{}", berth_node_base::randomness::number()));
     let written = write_durably(draft.as_ref(), content).and_then(|()| fs::rename(&draft, path));
     if written.is_err() {
-        // The next backup removes a leftover temporary file.
+        // Ignore errors: the next backup removes any temporary file that is left.
         let _ = fs::remove_file(&draft);
     }
     written

@@ -72,7 +72,8 @@ struct World {
     process: bool,
     recorded: bool,
     was_launched: bool,
-    /// Responses that have not been delivered yet.
+    /// Events with which the simulated environment responds to earlier actions, not yet delivered
+    /// to the lifecycle.
     pending: VecDeque<LifecycleEvent>,
     timers: BTreeSet<Timer>,
     starts_reported: u32,
@@ -187,8 +188,8 @@ impl World {
 }
 
 proptest! {
-    /// For any sequence of events, there is at most one terminal fact, and no action after the
-    /// final state.
+    /// For any sequence of events, the run reports at most one exit or start failure, and takes no
+    /// action after its final state.
     #[test]
     fn no_event_order_reports_two_exits(
         events in prop::collection::vec(any_event(), 0..60),
@@ -205,8 +206,8 @@ proptest! {
         prop_assert!(started <= 1);
     }
 
-    /// In any environment and at any moment, a kill ends the run with one terminal fact and leaves
-    /// no VM or timer.
+    /// In any environment and at any moment, a kill ends the run with exactly one reported exit or
+    /// start failure, and leaves no VM or timer.
     #[test]
     fn kill_always_ends_run(
         adopted in any::<bool>(),
