@@ -41,7 +41,8 @@ fn build(target: &Path) -> Result<Vec<u8>, Box<dyn Error>> {
         TARGET,
     ]);
     cargo.arg("--target-dir").arg(target).current_dir("..").env("RUSTFLAGS", FLAGS);
-    // `cargo clippy` sets `RUSTC_WORKSPACE_WRAPPER`.
+    // Keep the outer Cargo run's settings out of the nested build. `cargo clippy` sets
+    // `RUSTC_WORKSPACE_WRAPPER`, and `CARGO_ENCODED_RUSTFLAGS` would override `RUSTFLAGS`.
     cargo.env_remove("CARGO_ENCODED_RUSTFLAGS").env_remove("RUSTC_WORKSPACE_WRAPPER");
     if !cargo.status()?.success() {
         return Err("the guest agent could not be built".into());

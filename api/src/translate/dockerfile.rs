@@ -9,10 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum size of a Dockerfile that is parsed, in bytes.
 pub const LENGTH_MAX: usize = 1 << 20;
-/// Maximum number of stages, of images, and of arguments before the first stage.
+/// Limit on each of these counts in a Dockerfile: build stages, referenced images, and `ARG`
+/// declarations before the first stage.
 const COUNT_MAX: usize = 256;
-/// Length at which argument values and image names are truncated. Exceeds any valid image
-/// reference.
+/// Length at which a Dockerfile's `ARG` values and image names are truncated. Longer than any valid
+/// image reference.
 const VALUE_MAX: usize = 1024;
 
 const PLATFORM_ARGUMENTS: [(&str, &str); 6] = [
@@ -128,7 +129,8 @@ fn sources<'a>(instruction: &'a Instruction<'_>) -> Vec<&'a str> {
     }
 }
 
-/// Returns the name under which BuildKit looks up a build context that replaces `image`.
+/// Returns the name that a `--build-context` must have for BuildKit to use that context in place of
+/// `image`.
 pub fn context_name(image: &str) -> &str {
     let name = image.strip_prefix("docker.io/").unwrap_or(image);
     let name = name.strip_prefix("library/").filter(|it| !it.contains('/')).unwrap_or(name);

@@ -37,8 +37,8 @@ pub struct Message {
     pub time_ns: u64,
 }
 
-/// Returns the messages for one Docker event, in order. A container's start or exit can also
-/// produce a network message.
+/// Converts one stored Docker event into the messages that `docker events` shows, in order. A
+/// container's start or exit can also produce a network `connect` or `disconnect` message.
 pub fn messages(event: &DockerEvent) -> Vec<Message> {
     let docker_action = &event.told.deed;
     let time_ns = event.at.0.saturating_mul(1_000_000);
@@ -100,7 +100,8 @@ pub fn messages(event: &DockerEvent) -> Vec<Message> {
     let driver = match mode {
         NetworkMode::None => "null",
         NetworkMode::Egress => network::DRIVER,
-        // The fleet emits separate events for each attached network.
+        // Add no network message: for a container with attached networks, the fleet itself records
+        // a connect or disconnect event for each network.
         NetworkMode::Attached(_) => return vec![own],
     };
     let name = nic::network_mode(mode);
@@ -122,7 +123,8 @@ fn network_attributes(name: &str, driver: &str) -> BTreeMap<String, String> {
 
 type EventAttributes = Vec<(&'static str, String)>;
 
-/// Returns Docker's action name and the action's own attributes.
+/// Returns the name that `docker events` shows for an action, and the attributes specific to that
+/// action, such as `exitCode`.
 fn action_of(docker_action: &DockerAction) -> (String, EventAttributes) {
     let entry = |entry: &str, more: EventAttributes| (entry.to_owned(), more);
     match docker_action {
@@ -188,8 +190,8 @@ fn action_of(docker_action: &DockerAction) -> (String, EventAttributes) {
 /// Whether a message passes the client's filters, following Docker Engine's rules.
 pub fn passes(message: &Message, filters: &Filters) -> bool {
     let attribute = |name: &str| message.attributes.get(name).map_or("", String::as_str);
-    // An object filter matches only events of its own type: a container name selects no network
-    // event.
+    // A filter on an object, such as `container=NAME`, matches only events of that object type. For
+    // example, a container name matches no network event.
     let fits = |kind: &str| {
         filters.pass(kind, |value| {
             message.kind == kind

@@ -61,8 +61,9 @@ impl Filters {
         values.is_empty() || values.iter().any(|value| matches(value))
     }
 
-    /// Returns true if `labels` match every `label` value and no `label!` value; other filters need
-    /// only one match. Each value is `key` or `key=value`.
+    /// Returns true if `labels` match every value of the `label` filter and no value of the
+    /// `label!` filter. Each value is `key` or `key=value`. This differs from other filters, which
+    /// pass if any one value matches.
     pub fn pass_labels(&self, labels: &BTreeMap<String, String>) -> bool {
         let has = |wanted: &String| match wanted.split_once('=') {
             Some((key, value)) => labels.get(key).is_some_and(|found| found == value),
@@ -84,8 +85,8 @@ impl Filters {
         }
     }
 
-    /// Parses the `until` filter of a prune into nanoseconds since 1970. `0` means 1970, not unset,
-    /// so nothing is pruned.
+    /// Parses the `until` filter of a prune into nanoseconds since 1970. The value `0` is the time
+    /// 1970 and does not disable the filter, so it prunes nothing.
     pub fn until(&self, now: Timestamp) -> Result<Option<u64>, Invalid> {
         match self.values("until") {
             [] => Ok(None),

@@ -18,7 +18,8 @@ pub fn checked(name: &str) -> Result<&str, Invalid> {
     }
 }
 
-/// Longer names are refused: they would not fit a host name or a line of a table.
+/// Maximum length of a container name. A longer name would not fit in a host name or in a line of a
+/// table.
 const LENGTH_MAX: usize = 255;
 
 /// Generates an `adjective_noun` name from `random`. On a retry after a name collision (`attempt` >

@@ -95,7 +95,8 @@ pub fn duration_ns(text: &str) -> Option<u64> {
         sum += number * unit.1;
         rest = &rest[end..];
     }
-    // The cast saturates on overflow.
+    // The cast from float to `u64` saturates, so an enormous duration becomes `u64::MAX`
+    // nanoseconds.
     (!text.is_empty()).then_some(sum as u64)
 }
 

@@ -67,7 +67,8 @@ pub const OPERATIONS: &[Operation] = &[Operation {
 }];
 
 async fn list(call: Call) -> Result<HttpResponse, Problem> {
-    // The log must be readable while the cell has no leader.
+    // Use this replica's local fleet state instead of a linearizable read, because the audit log
+    // must be readable while the cell has no leader.
     let fleet = newest(&call.api);
     let log = call.api.shared.audit.clone();
     let log = log.ok_or_else(|| Problem::not_found("this replica keeps no audit log"))?;
@@ -126,8 +127,8 @@ pub fn begin(api: &Api, operation: &Operation, request: &HttpRequest) -> AuditRe
     record
 }
 
-/// Returns true if an authorized request is recorded. The only audited read is a backup, which
-/// copies the whole cell.
+/// Returns true if an authorized request for `operation` is recorded in the audit log. Changes are
+/// recorded. The only recorded read is a backup, which copies the whole cell's state.
 pub fn is_audited(operation: &Operation, request: &HttpRequest) -> bool {
     match operation.verb {
         HttpMethod::Get => operation.path == "/v1/backup",
@@ -142,8 +143,8 @@ pub fn is_dry_run(request: &HttpRequest) -> bool {
     query.any(|(name, value)| name == "dry_run" && value != "false")
 }
 
-/// Records the endpoint named in the path of an authorized request, before the request can delete
-/// the endpoint.
+/// Adds the endpoint named in an authorized request's path to the audit record. Called before the
+/// handler runs, because the request may delete that endpoint.
 pub fn note_endpoint(api: &Api, record: &mut AuditRecord, request: &HttpRequest) {
     let Some(name) = request.match_info().get("endpoint") else { return };
     let fleet = newest(api);
@@ -167,7 +168,8 @@ pub fn finish(
     if let Some(created) = location.and_then(|path| path.to_str().ok()?.rsplit('/').next()) {
         record.add_object(created);
     }
-    // A placement request that reserves nothing is a query.
+    // Do not audit a placement request that reserved no capacity (status 200), because it changed
+    // nothing.
     if operation.id == "createPlacements" && status == StatusCode::OK {
         record.audit(false);
     }

@@ -20,7 +20,8 @@ use berth_model::view::{AvailabilityPatch, AvailabilityView, bounds};
 use berth_model::{Access, Bytes, ClusterId, EndpointId};
 use std::net::SocketAddr;
 
-/// The maximum number of attempts when concurrent changes conflict.
+/// The maximum number of attempts to update a cluster's availability policy when other clients
+/// change it concurrently.
 const ATTEMPTS_MAX: u32 = 5;
 const STEP: &str = "set availability";
 
@@ -105,8 +106,8 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
     let view = show::availability(fleet, lookup::cluster(fleet, call.path("cluster"))?);
-    // The state of the HA circuit breaker depends on the cluster's hosts, so the ETag is the
-    // fleet's revision.
+    // Use the whole fleet's revision as the ETag, because the response includes the state of the HA
+    // circuit breaker, which changes with the cluster's hosts.
     Ok(read_response(&call, &reading, &revision(fleet, fleet.index()).0, &view))
 }
 

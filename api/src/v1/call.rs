@@ -114,7 +114,8 @@ fn path(
         let text = request.match_info().get(name).unwrap_or_default();
         let text = percent_decode_str(text).decode_utf8();
         let text = text.map_err(|_| Problem::not_found(format!("{name}: not valid UTF-8")))?;
-        // A syntactically invalid name cannot exist, so report 404 rather than 400.
+        // An object with a syntactically invalid name cannot exist, so report such a path parameter
+        // as 404 rather than 400.
         compiled.check(&text).map_err(|problem| Problem::not_found(problem.detail))?;
         values.push((name, text.into_owned()));
     }

@@ -60,8 +60,8 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
 }
 
 fn roll_call(fleet: &Fleet) -> Option<RollCallView> {
-    /// Maximum number of hosts that the view names among the hosts that have not yet reported after
-    /// a restore or recovery.
+    /// Maximum number of host names that the cell's status lists as not yet having reported their
+    /// VMs after a restore or recovery.
     const NAMES_MAX: usize = 100;
     let call = fleet.roll_call()?;
     let host_name = |id| fleet.host(id).map_or_else(String::new, |host| host.facts.name.clone());

@@ -158,7 +158,8 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
     let view = show::cluster(fleet, lookup::cluster(fleet, call.path("cluster"))?);
-    // The view includes totals over the cluster's hosts, so the ETag is the fleet's revision.
+    // Use the whole fleet's revision as the ETag, because the response includes totals over the
+    // cluster's hosts, which change independently of the cluster's record.
     Ok(read_response(&call, &reading, &revision(fleet, fleet.index()).0, &view))
 }
 

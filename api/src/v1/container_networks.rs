@@ -143,8 +143,8 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let fleet = &reading.fleet;
     let endpoint = lookup::own_endpoint(&call.caller, fleet, call.path("endpoint"))?;
     let network = find(fleet, endpoint.id, call.path("name"))?;
-    // The view lists hosts and counts container VMs, which change independently of the network, so
-    // the ETag is the fleet's revision.
+    // Use the whole fleet's revision as the ETag, because the response lists hosts and counts
+    // container VMs, which change independently of the network's record.
     let etag = revision(fleet, fleet.index());
     Ok(read_response(&call, &reading, &etag.0, &view(fleet, network)))
 }
@@ -165,7 +165,8 @@ async fn put(call: Call) -> Result<HttpResponse, Problem> {
     match fleet.network_named(endpoint, name) {
         Some(existing) => check_same(existing, &new)?,
         None => {
-            // Create `bridge` first, or the new network could take its subnet.
+            // Create the default network `bridge` first, or the new network could take the subnet
+            // intended for `bridge`.
             ensure_default_network(&call.api, &write, endpoint).await?;
             let create = CommandBody::CreateNetwork(Box::new(new));
             write.submit(&call.api, endpoint, "create container network", create).await?;

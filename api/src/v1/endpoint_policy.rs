@@ -113,14 +113,15 @@ fn patched(
     })
 }
 
-/// Runs the steps of a forced deletion while they make progress. Responds with 202 if objects are
-/// left.
+/// Force-deletes an endpoint by submitting `PurgeEndpoint` commands for as long as they remove
+/// objects. Responds with 202 if the endpoint still owns objects.
 pub async fn purge(
     call: &Call,
     id: EndpointId,
     mut condition: Option<Condition>,
 ) -> Result<HttpResponse, Problem> {
-    // Each step is safe to repeat, and an idempotency key would make a resumed deletion skip steps.
+    // Ignore the client's idempotency key. Each purge command is safe to repeat, and with a key, a
+    // retried request would skip its commands as duplicates.
     let write = WriteRequest::read(call).without_key();
     let (api, remove_volumes) = (&call.api, call.flag("remove_volumes"));
     let is_gone = |fleet: &Fleet| fleet.endpoint(id).is_none();

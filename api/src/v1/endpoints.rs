@@ -283,7 +283,8 @@ async fn patch_docker(call: Call) -> Result<HttpResponse, Problem> {
     let labels: Vec<_> = labels.collect();
     let command = |endpoint: &Endpoint| {
         if labels.is_empty() {
-            // A cell that is being upgraded may not support `SetEndpointLabels` yet.
+            // Use the older command `SetPlacementLabels` when it suffices, because a cell that is
+            // being upgraded may not support `SetEndpointLabels` yet.
             let shown = body.placement_labels.unwrap_or(endpoint.shows_placement_labels());
             return CommandBody::SetPlacementLabels { endpoint: endpoint.id, shown };
         }
@@ -295,7 +296,7 @@ async fn patch_docker(call: Call) -> Result<HttpResponse, Problem> {
     configure(&call, false, |_, endpoint| Ok(command(endpoint))).await
 }
 
-/// The maximum number of attempts at a patch when concurrent changes conflict.
+/// The maximum number of attempts to patch an endpoint when other clients change it concurrently.
 const PATCH_ATTEMPTS_MAX: u32 = 5;
 
 async fn patch(call: Call) -> Result<HttpResponse, Problem> {

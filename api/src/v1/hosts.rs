@@ -187,8 +187,8 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
     let view = show::host(fleet, lookup::host(fleet, call.path("host"))?);
-    // The view includes the host's allocations, which change with placements, so the ETag is the
-    // fleet's revision.
+    // Use the whole fleet's revision as the ETag, because the response includes the host's
+    // allocated resources, which change with every placement on the host.
     Ok(read_response(&call, &reading, &revision(fleet, fleet.index()).0, &view))
 }
 

@@ -77,8 +77,8 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
     let list = Page::read(&call, fleet)?.of(
         fleet,
         fleet.images_of(owner),
-        // Each endpoint has its own record of an image, so the page key is the image id plus the
-        // endpoint.
+        // Each endpoint has its own record of an image, so the pagination key is the image id plus
+        // the endpoint.
         |image| format!("{} {}", image.id, image.meta.endpoint),
         |image| &image.config.labels,
         |image| show::image(fleet, image),

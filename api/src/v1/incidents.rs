@@ -136,7 +136,8 @@ async fn fence(call: Call) -> Result<HttpResponse, Problem> {
     let write = WriteRequest::read(&call);
     let fleet = reading(&call).await?.fleet;
     let host = lookup::host(&fleet, call.path("host"))?;
-    // A manual fence applies to one incident. A retried request must not fence the host in a later
+    // An operator's fence applies to one incident. If this request is a retry, reuse the incident
+    // that the first attempt fenced, so that the retry does not fence the host again in a later
     // incident.
     let mut host_incidents = fleet.incidents().rev().filter(|one| one.host == host.id);
     let already_fenced = host_incidents.find(|one| one.off == Some(Proof::Operator));

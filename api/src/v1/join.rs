@@ -117,8 +117,9 @@ async fn join(call: Call) -> Result<HttpResponse, Problem> {
     let id = token.id;
     let directory = authority_directory(&call)?;
     let identity = identity(call.api.tls.identity().cell.clone(), process);
-    // Put the peer's observed IP address in the certificate, because curl and Prometheus verify it.
-    // Never use a name that the client chooses.
+    // Put the IP address from which the joining machine connected into its certificate, because
+    // curl and Prometheus check the server's address against the certificate. Never include a name
+    // that the client chooses.
     let address = call.request.peer_addr().map(|peer| peer.ip().to_string());
     let names: Vec<String> = address.into_iter().collect();
     let request = body.signing_request;
@@ -152,7 +153,8 @@ async fn issue(call: Call) -> Result<HttpResponse, Problem> {
     let is_renewal_request = self_service::require(&call, identity.role, &identity.id)?;
     let earlier =
         call.request.conn_data::<PresentedCertificate>().filter(|_| is_renewal_request).cloned();
-    // Use an up-to-date read: a stale state might not include the caller's revocation.
+    // Use an up-to-date read of the fleet: a stale state might not show that the caller's
+    // credential has been revoked.
     let fleet = reading(&call).await?.fleet;
     if !call.caller.is_still_valid(&fleet) {
         return Err(Denied::Revoked.into());
@@ -161,7 +163,8 @@ async fn issue(call: Call) -> Result<HttpResponse, Problem> {
     sign(&call, identity, earlier, signing_request).await
 }
 
-/// Renews `earlier`, or issues a first certificate.
+/// Signs a certificate request. Renews the certificate `earlier` if it is given, and otherwise
+/// issues a new certificate for `identity`.
 pub(super) async fn sign(
     call: &Call,
     identity: Identity,
@@ -173,8 +176,8 @@ pub(super) async fn sign(
     let trusted = call.api.tls.authorities_pem().to_owned();
     let sign = move || {
         let authority = Authority::load(&directory).map_err(ca_unusable)?;
-        // Refuse during a rotation, or the holder of a leaked key could get a certificate that
-        // outlasts the rotation.
+        // Refuse to sign during a CA rotation. Otherwise the holder of a leaked key could obtain a
+        // certificate that stays valid after the old CA is retired.
         if is_rotating(&trusted, authority.certificate_pem()) {
             let detail =
                 "the CA is being rotated; use `berth ca issue` until the rotation is finished";

@@ -17,7 +17,8 @@ fn missing(kind: &str, name: &str) -> Problem {
     Problem::not_found(format!("no {kind} `{name}`"))
 }
 
-/// Resolves an endpoint name to an owner id. `system` or no name means the cell itself.
+/// Resolves an endpoint name to the endpoint's id. `system` or no name yields `EndpointId::SYSTEM`,
+/// the owner of the cell's own objects.
 pub fn owner(fleet: &Fleet, name: Option<&str>) -> Result<EndpointId, Problem> {
     match name {
         None | Some(SYSTEM_ENDPOINT) => Ok(EndpointId::SYSTEM),
@@ -130,14 +131,14 @@ pub fn rule<'a>(caller: &Caller, fleet: &'a Fleet, name_or_id: &str) -> Result<&
     }
 }
 
-/// Returns the owner whose objects a call refers to: the `endpoint` parameter, or else a tenant's
-/// own endpoint. `SYSTEM` means all owners.
+/// Returns the endpoint whose objects a call refers to: the `endpoint` parameter, or else the
+/// calling tenant's own endpoint. The result `SYSTEM` means the objects of all endpoints.
 pub fn asked_owner(call: &Call, fleet: &Fleet) -> Result<EndpointId, Problem> {
     owner_for(&call.caller, fleet, call.text("endpoint"))
 }
 
-/// Like [`asked_owner`], but as a filter: `None` means all owners, and `SYSTEM` only the cell's own
-/// objects.
+/// Like [`asked_owner`], but returns a filter on the owning endpoint: `None` selects all objects,
+/// and `SYSTEM` selects only objects that belong to the cell itself.
 pub fn owner_filter(call: &Call, fleet: &Fleet) -> Result<Option<EndpointId>, Problem> {
     let is_filtered = call.caller.endpoint.is_some() || call.text("endpoint").is_some();
     is_filtered.then(|| asked_owner(call, fleet)).transpose()
@@ -171,7 +172,8 @@ pub fn own_endpoint<'a>(
     }
 }
 
-/// Returns the owners whose objects the caller may access.
+/// Returns the endpoints whose objects the caller may access: a tenant's own endpoint, or `SYSTEM`
+/// and every endpoint for a cell-wide caller.
 fn owners(caller: &Caller, fleet: &Fleet) -> Vec<EndpointId> {
     let all = || fleet.endpoints().map(|endpoint| endpoint.id);
     caller

@@ -104,7 +104,8 @@ pub struct Limits {
     pub wait: Duration,
     /// Maximum number of concurrent event streams.
     pub streams: usize,
-    /// Idle time after which an event stream sends a heartbeat with its current position.
+    /// Idle time after which an event stream sends a heartbeat that carries the stream's current
+    /// position in the event history.
     pub heartbeat: Duration,
 }
 
@@ -142,13 +143,14 @@ struct Api {
     tls: Tls,
     authority: Option<PathBuf>,
     shared: Arc<SharedState>,
-    /// Limits reads of the audit log, which may scan all its files, to one by a cell admin and one
-    /// by a tenant.
+    /// Semaphores that limit concurrent reads of the audit log, because a read may scan all of the
+    /// log's files. Cell admins share one permit, and tenants share the other.
     audit_reads: [Arc<Semaphore>; 2],
 }
 
 impl Api {
-    /// Acquires a permit for a what-if query. The limit keeps queries from starving real work.
+    /// Acquires a permit for a what-if query. The limit keeps these CPU-heavy queries from starving
+    /// the scheduler's other work.
     async fn query_permit(&self) -> Result<OwnedSemaphorePermit, Problem> {
         acquire_permit(&self.query_permits, "too many queries are running; try again later").await
     }

@@ -17,7 +17,8 @@ use std::collections::BTreeMap;
 
 const LIMIT_DEFAULT: u64 = 100;
 pub const LIMIT_MAX: u64 = 1000;
-/// Length of a page token's header: cell id prefix, incarnation and checksum. The last id follows.
+/// Length of a page token's header: cell id prefix, cell incarnation and checksum. In the token,
+/// the header is followed by the id of the last object on the previous page.
 const TOKEN_HEADER_LEN: usize = 8 + 4 + 4;
 
 /// The pagination and filter parameters of a list request.
@@ -25,7 +26,7 @@ const TOKEN_HEADER_LEN: usize = 8 + 4 + 4;
 pub struct Page {
     /// Request path of the list, plus its sort order. Page tokens are bound to this path.
     path: String,
-    /// Last id of the previous page.
+    /// Id of the last object on the previous page. This page starts after that object.
     after: Option<String>,
     limit: usize,
     labels: Vec<String>,
@@ -38,7 +39,8 @@ impl Page {
         let limit = call.number("limit").unwrap_or(LIMIT_DEFAULT).min(LIMIT_MAX);
         let limit = usize::try_from(limit).unwrap_or(1);
         let by_name = call.text("sort") == Some("name");
-        // A token is valid only for the order in which it was issued.
+        // A page token is valid only for the sort order of the request that produced it, so add the
+        // sort order to the path that the token's checksum covers.
         let path = match call.text("sort").filter(|sort| *sort != "id") {
             Some(sort) => format!("{}?sort={sort}", call.request.path()),
             None => call.request.path().to_owned(),
@@ -90,8 +92,8 @@ impl Page {
             natural_order(name(object), other_name).then_with(|| id(object).cmp(&other_id()))
         };
         let after = self.after.as_deref().and_then(|key| key.rsplit_once(' '));
-        // Collect the first `limit + 1` objects in sort order. Most other objects are rejected with
-        // one comparison.
+        // Keep only the first `limit + 1` objects in sort order, instead of sorting all objects.
+        // Once `first` is full, one comparison with its last entry rejects most objects.
         let mut first: Vec<T> = Vec::new();
         for object in found.filter(|object| self.matches_labels(labels(object))) {
             let follows = |other: &T| order(&object, name(other), &|| id(other)).is_gt();
@@ -159,7 +161,8 @@ fn contains(name: &str, text: &str) -> bool {
     parts.any(|part| part.eq_ignore_ascii_case(text.as_bytes()))
 }
 
-/// Orders runs of digits by length first, so that `h2` precedes `h10`.
+/// Compares names in natural order: a longer run of digits sorts after a shorter run, so that `h2`
+/// precedes `h10`.
 pub fn natural_order(one: &str, other: &str) -> Ordering {
     let (one, other) = (one.as_bytes(), other.as_bytes());
     let common = one.iter().zip(other).take_while(|(a, b)| a == b).count();
@@ -255,7 +258,8 @@ mod tests {
         let next = first.next.unwrap();
         assert_eq!(unseal(&next, "/v1/hosts", &fleet).unwrap_err().kind, ProblemKind::UnknownToken);
         page.after = Some(unseal(&next, "/v1/rules", &fleet).unwrap());
-        // One object was inserted before the cursor and one after.
+        // Since the first page, `aa` was inserted before the page token's position and `bb` after
+        // it.
         let second = list(&page, &["a", "aa", "b", "bb", "c"]);
         assert_eq!((second.items, second.next), (vec!["bb".to_owned(), "c".to_owned()], None));
     }

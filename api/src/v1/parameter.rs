@@ -75,8 +75,8 @@ impl Parameter {
         Self { name, place: ParameterLocation::Header, shape, summary, example: None }
     }
 
-    /// Defines a path parameter that takes a name or id. `example` must name an object of the
-    /// example cell.
+    /// Defines a path parameter that takes a name or id. `example` is shown in the OpenAPI
+    /// document, and must name an object that `examples/serve.rs` creates.
     pub const fn path(
         name: &'static str,
         pattern: &'static str,
@@ -309,8 +309,8 @@ pub const LIST: &[Parameter] = &[
         "label",
         ParameterType::Texts {
             least: 1,
-            // This length keeps all label filters together, even fully percent-encoded, within the
-            // HTTP library's 64 KiB limit for a path.
+            // Maximum length of one `label` filter. Even if all allowed filters are fully
+            // percent-encoded, the URL then stays within the HTTP library's 64 KiB limit.
             most: 512,
             pattern: "^[A-Za-z0-9_][A-Za-z0-9_./:-]*(=[^\\u0000]*)?$",
             times: 8,
@@ -351,8 +351,8 @@ pub const fn fields(of: SchemaOf) -> Parameter {
     )
 }
 
-/// Defines a query parameter that takes another object's name or id. `example` must name an object
-/// of the example cell.
+/// Defines a query parameter that takes another object's name or id. `example` is shown in the
+/// OpenAPI document, and must name an object that `examples/serve.rs` creates.
 pub const fn named(name: &'static str, summary: &'static str, example: &'static str) -> Parameter {
     let shape =
         ParameterType::Text { least: 1, most: 255, pattern: berth_model::view::bounds::NAME };

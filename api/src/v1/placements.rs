@@ -28,13 +28,15 @@ use berth_scheduler::{Fleet, PlaceAnswer, PlaceItemRequest, PlaceMode, PlaceRequ
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Deadline for a decision and its commit, not counting the time that `?wait` adds.
+/// Deadline for making a placement decision and committing it, not counting the time that `?wait`
+/// adds.
 const DEADLINE: Duration = Duration::from_secs(20);
-/// Default number of hosts whose refusal reasons are listed: for a single request, and for each
-/// item of a batch or gang.
+/// Default number of hosts for which a refused placement lists the reason. `EXPLAIN_ONE` applies to
+/// a single request, and `EXPLAIN_MANY` to each item of a batch or gang.
 const EXPLAIN_ONE: u32 = 32;
 const EXPLAIN_MANY: u32 = 0;
-/// Maximum number of placement items in progress per tenant: an eighth of the default queue.
+/// Maximum number of placement items that one tenant may have in progress: an eighth of the default
+/// capacity of the scheduler's placement queue.
 const TENANT_ITEMS_MAX: usize = 8192;
 
 const fn id(example: &'static str) -> Parameter {
@@ -311,7 +313,8 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
     }
     let mut view = placements_view(&fleet, &specs, &spec_indexes, &answer, gang.filter(|_| hold));
     if call.caller.endpoint.is_some() {
-        // Preemption victims may belong to other tenants.
+        // Hide from a tenant the VMs that the placements would preempt, because they may belong to
+        // other tenants.
         view.items.iter_mut().for_each(|item| item.victims.clear());
     }
     let is_reserved = hold && view.placed > 0;
@@ -339,8 +342,9 @@ fn submit_problem(error: SubmitError) -> Problem {
     }
 }
 
-/// Number of recent distinct specs with which an item is compared for deduplication. Large requests
-/// usually have few distinct specs.
+/// Number of most recent distinct placement specs with which each item of a batch or gang is
+/// compared, so that identical items share one spec. Large requests usually have few distinct
+/// specs.
 const DEDUP_WINDOW: usize = 8;
 
 /// Deduplicates the specs of `items`. Returns the specs, and for each item a request with the index

@@ -131,8 +131,8 @@ async fn put(call: Call) -> Result<HttpResponse, Problem> {
     Ok(write_response(StatusCode::OK, &etag.0, &show::cluster_policy(&fleet, cluster)))
 }
 
-/// Builds the command that sets the policy. A retried request builds an identical command, even if
-/// its first attempt took effect.
+/// Builds the command that sets a cluster's placement policy. A retried request builds an identical
+/// command even if the first attempt took effect, so its idempotency key still matches.
 fn set(fleet: &Fleet, cluster: ClusterId, request: PolicyRequest) -> Result<CommandBody, Problem> {
     let ports = request.published_ports.unwrap_or_default();
     let current = fleet.cluster(cluster).ok_or_else(|| gone("cluster"))?;

@@ -25,8 +25,8 @@ pub struct WriteRequest {
     pub principal: Principal,
     pub request_id: RequestId,
     pub traceparent: Option<String>,
-    /// Seed for derived ids: the hash of the idempotency key, or of the random request id if there
-    /// is no key.
+    /// Seed for the ids of the objects and commands that this request creates: the hash of the
+    /// idempotency key, or of the random request id if there is no key.
     seed: [u8; 32],
     /// True if the client sent an idempotency key.
     keyed: bool,
@@ -45,8 +45,8 @@ impl WriteRequest {
         let traceparent = text(call.request.headers(), "traceparent")
             .filter(|text| text.len() <= 128)
             .map(str::to_owned);
-        // Idempotency keys are scoped per tenant. A header value cannot contain the newline
-        // separator.
+        // Prefix the idempotency key with the tenant, so that different tenants' keys never
+        // collide. The newline is a safe separator, because a header value cannot contain it.
         let key = call.text("Idempotency-Key").map(|key| match call.caller.endpoint {
             Some(tenant) => format!("{tenant}\n{key}"),
             None => key.to_owned(),
@@ -55,7 +55,8 @@ impl WriteRequest {
         Self { concerned, ..Self::with(principal, request_id, traceparent, key.as_deref()) }
     }
 
-    /// Records `endpoint` in the audit log. Submitting a command for an endpoint does so too.
+    /// Names `endpoint` in the request's audit entry as the endpoint that the request affects.
+    /// Submitting a command for an endpoint has the same effect.
     pub fn concerns(&self, endpoint: EndpointId) {
         if endpoint != EndpointId::SYSTEM {
             self.concerned.0.get_or_init(|| endpoint);
@@ -98,8 +99,8 @@ impl WriteRequest {
         self.keyed && fleet.has_done(&self.key(step))
     }
 
-    /// Returns the object to remove, or `None` if an earlier attempt of this request already
-    /// removed it in `step`.
+    /// Returns the object that a delete request must remove, or `None` if an earlier attempt with
+    /// the same idempotency key already removed it in the request's step `step`.
     pub fn unless_already_removed<T>(
         &self,
         fleet: &Fleet,
@@ -203,16 +204,17 @@ pub fn condition(
 ) -> Result<Option<Condition>, Problem> {
     let Some(tags) = call.text("If-Match").filter(|tag| *tag != "*") else { return Ok(None) };
     let seen = newest_tagged_revision(fleet, tags)?;
-    // If the object has changed since the ETag's revision, let the state machine reject the
-    // command: only the state machine can recognize a retry of a completed request.
+    // If the object has changed since the ETag's revision, build a condition that fails in the
+    // state machine instead of failing here. The change may be this request's own earlier attempt,
+    // and only the state machine can recognize such a retry.
     let modified = if seen.index >= modified { modified } else { seen.index };
     Ok(Some(Condition { subject, modified }))
 }
 
 /// Returns the newest revision among the client's ETags.
 pub fn newest_tagged_revision(fleet: &Fleet, tags: &str) -> Result<Revision, Problem> {
-    // The newest ETag is the most likely to match. An ETag that this cell did not issue never
-    // matches.
+    // If `If-Match` lists several ETags, use the newest: if the object is unchanged since any of
+    // them, it is unchanged since the newest. An ETag that this cell did not issue never matches.
     let seen =
         tags.split(',').map(|tag| parse_revision(fleet, tag.trim().trim_matches('"'), "If-Match"));
     let seen =
@@ -267,7 +269,8 @@ pub fn read_response<T: Serialize>(
     with_freshness(response, reading)
 }
 
-/// Adds the headers that report this replica's applied index and the maximum age of the read.
+/// Adds the response headers that report how fresh the data is: the Raft log index that this
+/// replica has applied, and an upper bound on the data's age.
 pub fn with_freshness(mut response: HttpResponse, reading: &Reading) -> HttpResponse {
     let age = u64::try_from(reading.age.as_millis()).unwrap_or(u64::MAX);
     for (name, value) in [("berth-applied-index", reading.index), ("berth-age-ms", age)] {
@@ -276,7 +279,8 @@ pub fn with_freshness(mut response: HttpResponse, reading: &Reading) -> HttpResp
     response
 }
 
-/// Projects a resource, or each item of a list, onto the comma-separated field `names`.
+/// Reduces a resource, or each item of a list, to the comma-separated field `names` of the
+/// `fields=` parameter.
 fn cut<T: Serialize>(resource: &T, names: &str) -> serde_json::Value {
     let names: Vec<&str> = names.split(',').collect();
     let mut value = serde_json::to_value(resource).unwrap_or_default();

@@ -30,7 +30,8 @@ pub fn defaults(fleet: &Fleet, owner: EndpointId) -> EndpointDefaults {
     fleet.endpoint(owner).map_or_else(EndpointDefaults::default, |found| found.defaults.clone())
 }
 
-/// Resolves a requested demand, except for its disks and networks.
+/// Converts the resources that a client requests into a `Demand`, resolving names and filling in
+/// defaults. Disks and networks are not included.
 fn demand(
     fleet: &Fleet,
     owner: EndpointId,
@@ -96,7 +97,8 @@ fn demand(
     Ok(demand)
 }
 
-/// Rejects a tenant's priority above the default, which could preempt other tenants' container VMs.
+/// Rejects a tenant's request for a placement priority above the default, because such a priority
+/// could preempt other tenants' container VMs.
 pub fn check_priority(caller: &Caller, demand: &Demand) -> Result<(), Problem> {
     if caller.endpoint.is_none() || demand.priority <= 0 {
         return Ok(());
@@ -162,7 +164,8 @@ pub fn container_vm(
     let id = ContainerId::from_bytes(write.derive("container id"));
     let name = match &body.name {
         Some(name) => name::checked(name)?.to_owned(),
-        // The id is pseudorandom, so names rarely collide. A retry generates the same name.
+        // Generate the name from the pseudorandom container id, so that names rarely collide and a
+        // retry with the same idempotency key generates the same name.
         None => name::generate(name_seed(id), 1),
     };
     let reserved =
@@ -170,7 +173,8 @@ pub fn container_vm(
     let mut defaults = defaults(fleet, owner);
     let mut requested = body.demand;
     if let Some(reserved) = reserved {
-        // Resources that the request omits default to the reserved amounts.
+        // The container VM uses a reservation, so resources that the request omits default to that
+        // reservation's amounts.
         let reserved = &reserved.wish.demand;
         defaults.cpu = reserved.cpu;
         defaults.memory = reserved.memory;
@@ -255,8 +259,9 @@ fn network(
     }
 }
 
-/// Attaches the VM to its owner's `bridge` with outbound connections only. With QEMU's user-mode
-/// network, the VM would reach everything that its host reaches.
+/// Returns a network mode that attaches the VM to its endpoint's `bridge` network and allows only
+/// outbound connections. QEMU's user-mode network is avoided, because it would let the VM reach
+/// everything that its host reaches.
 fn outbound(owner: EndpointId) -> NetworkMode {
     let nic = Nic {
         network: docker_network::predefined_id(owner, DEFAULT_NETWORK),

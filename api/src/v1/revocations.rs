@@ -108,8 +108,8 @@ pub(super) async fn submit(
     stored.ok_or_else(|| Problem::not_found("the revocation has already expired"))
 }
 
-/// Rejects a subject that could not have a certificate. Such an id is a typo, and the intended
-/// subject would keep its access.
+/// Rejects an `id` that no certificate of `role` could have. In a revocation, such an id is a typo,
+/// and accepting it would leave the intended certificate valid.
 pub(super) fn check(role: CertifiedRole, id: &str, fleet: &Fleet) -> Result<(), Problem> {
     let invalid = |detail: &str| Err(Problem::new(ProblemKind::Contradiction, detail).at("id"));
     match role {

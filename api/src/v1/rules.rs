@@ -37,8 +37,8 @@ const ONE: ResponseSpec = ResponseSpec {
 
 /// A tenant cannot create a rule once its endpoint has this many rules.
 const TENANT_RULES_MAX: usize = 256;
-/// Label that marks a rule as editable by its tenant. A rule without the label may be a limit that
-/// an operator set.
+/// Label that marks a placement rule as editable by its tenant. A tenant cannot edit a rule without
+/// this label, because an operator may have set that rule to restrict the tenant.
 const TENANT_MANAGED: &str = "berth.tenant-managed";
 const KINDS: &[&str] =
     &["together", "apart", "at-most", "spread", "near", "away", "hosts", "datastores"];
@@ -188,8 +188,8 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
     let rule = lookup::rule(&call.caller, fleet, call.path("rule"))?;
-    // The view includes violations, which change with placements, so the ETag is the fleet's
-    // revision.
+    // Use the whole fleet's revision as the ETag, because the response includes the rule's
+    // violations, which change whenever VMs are placed.
     let etag = revision(fleet, fleet.index());
     Ok(read_response(&call, &reading, &etag.0, &show::rule(fleet, rule, true)))
 }

@@ -249,8 +249,8 @@ async fn admit(
     Ok(caller)
 }
 
-/// Returns true if a request that a tenant may send scans all hosts, all containers or the audit
-/// log.
+/// Returns true if a request is expensive enough to be rate-limited for tenants: it scans all
+/// hosts, all containers or the audit log.
 fn is_costly(operation: &Operation, request: &HttpRequest) -> bool {
     match operation.id {
         "createRule" | "putRule" | "deleteRule" | "explainCluster" | "listAuditEntries"
@@ -260,7 +260,8 @@ fn is_costly(operation: &Operation, request: &HttpRequest) -> bool {
     }
 }
 
-/// Returns the requested read consistency. An operation without that parameter rejects it later.
+/// Returns the read consistency that the `consistency` query parameter requests. If the operation
+/// does not support that parameter, later validation rejects the request.
 fn requested_consistency(request: &HttpRequest) -> Consistency {
     let mut query = form_urlencoded::parse(request.query_string().as_bytes());
     match query.any(|(name, value)| name == "consistency" && value == "stale") {

@@ -49,7 +49,8 @@ pub const OPERATIONS: &[Operation] = &[
         needs: RequiredAccess::Endpoint(Access::Admin),
         tag: "tokens",
         summary: "Create a token. Its secret is returned only once.",
-        // No idempotency key: the secret is not stored, so a retry could not return it.
+        // Token creation accepts no idempotency key: the token's secret is not stored, so a retried
+        // request could not return it.
         parameters: &[],
         body: Some(Body {
             schema: schema_of::<TokenRequest>,
@@ -158,7 +159,8 @@ fn lifetime_ms(call: &Call, fleet: &Fleet, seconds: Option<u64>) -> Result<Optio
     else {
         return Ok(requested);
     };
-    // Below this feature level, token names and limits are cell-wide instead of per tenant.
+    // Tenants may create tokens only from this feature level on. Below it, token names and limits
+    // apply to the whole cell instead of per tenant.
     fleet.check_level(FeatureLevel::TENANTS)?;
     let Some(end) = fleet.token(*caller_token).and_then(|token| token.expires_at) else {
         return Ok(requested);

@@ -1,4 +1,5 @@
-//! Simulates where the placements on some hosts would go after a failure or a drain.
+//! Simulates a failure or drain of some hosts, and reports where their container VMs and
+//! reservations would be placed instead.
 
 use super::call::Call;
 use super::errors::{Problem, ProblemKind};

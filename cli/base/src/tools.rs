@@ -12,7 +12,8 @@ pub const PROGRAMS: [(&str, &str); 5] = [
     ("debugfs", "e2fsprogs"),
 ];
 
-/// Additional program and package for hosts that run in network namespaces.
+/// The `ip` program and its Debian package. Required only if the local cell's hosts run in network
+/// namespaces.
 pub const IP: (&str, &str) = ("ip", "iproute2");
 
 const ASSETS: [&str; 3] = ["vmlinuz", "initramfs.img", "assets.json"];

@@ -17,7 +17,8 @@ use tokio::task::JoinSet;
 
 /// Timeout for stopping all container VMs. Each VM has its own grace period.
 const STOP_ALL_TIMEOUT: Duration = Duration::from_secs(120);
-/// Timeout for the cell to enable volumes after replicas of an earlier release were upgraded.
+/// How long `berth up` retries creating the default volume store. A cell whose replicas were just
+/// upgraded from an earlier release needs a moment to enable volumes.
 const VOLUMES_TIMEOUT: Duration = Duration::from_secs(10);
 /// A cell that does not respond within this time is assumed to have lost quorum.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -34,8 +35,8 @@ pub async fn wait_ready(cell: &CellFile, limit: Duration, progress: &mut Progres
         let client = Client::new(&[format!("http://{address}")], None)?;
         progress.waiting(&format!("waiting for a leader and {address}"));
         let left = deadline.saturating_duration_since(clock::now());
-        // The request uses a read index, so success means that the replica has a leader and has
-        // caught up.
+        // This request is a linearizable read, so success means that the replica has a leader and
+        // has caught up with the Raft log.
         let view = clock::wait_until(left, || async { client.cell().await.map_err(chain) })
             .await
             .map_err(|reason| {
@@ -72,8 +73,8 @@ pub async fn wait_ready(cell: &CellFile, limit: Duration, progress: &mut Progres
     Ok(())
 }
 
-/// Creates the default volume store on the shared datastore, unless one is already configured. With
-/// several clusters, it uses any datastore.
+/// Creates the default volume store, unless the endpoint already has a store. With one cluster the
+/// store is on the shared datastore. With several clusters the store may use any datastore.
 async fn create_default_volume_store(client: &Client) -> Result<(), String> {
     let stores = client.volume_stores(ENDPOINT, &ListQuery::default()).await.map_err(chain)?;
     if !stores.items.is_empty() {
@@ -91,8 +92,8 @@ async fn create_default_volume_store(client: &Client) -> Result<(), String> {
 
 async fn connected_hosts(client: &Client, cell: &CellFile) -> Result<Vec<HostView>, String> {
     let hosts = pages::all(async |query| client.hosts(&query).await).await.map_err(chain)?;
-    // After a restart of the nodes and the leader, the fleet may still show a host's previous
-    // state, so also count the live sessions.
+    // After a restart of the nodes and the leader, the fleet may still show a host as connected
+    // from before the restart. So also count the nodes' open sessions with the leader.
     let sessions = node_sessions(cell).await?;
     if sessions < cell.hosts.len() {
         return Err(format!("{sessions} of {} nodes have a session", cell.hosts.len()));
@@ -113,7 +114,8 @@ async fn connected_hosts(client: &Client, cell: &CellFile) -> Result<Vec<HostVie
     }
 }
 
-/// Sums the node sessions in the schedulers' metrics. Only the leader has sessions.
+/// Returns the number of nodes that have an open session with a scheduler, summed from the
+/// schedulers' metrics. Nodes have sessions only with the leader.
 async fn node_sessions(cell: &CellFile) -> Result<usize, String> {
     let failed = |error: reqwest::Error| format!("cannot read metrics: {error}");
     let http = reqwest::Client::builder()
@@ -183,7 +185,8 @@ pub async fn stop_all(cell: &CellFile, progress: &Progress) -> Result<usize, Str
         containers.iter().filter(|container| wants_to_run(&container.state)).partition(
             |container| container.host.as_deref().is_none_or(|host| connected.contains(host)),
         );
-    // Stop the file servers last: their clients write to them until the clients have stopped.
+    // Stop the file servers of shared volumes last, because the other containers keep writing to
+    // those volumes until they have stopped.
     let (servers, clients): (Vec<_>, Vec<_>) =
         reachable.into_iter().partition(|vm| vm.meta.labels.contains_key(FILE_SERVER_LABEL));
     let stopped = stop_each(&client, &clients, progress).await?

@@ -28,8 +28,8 @@ pub struct CellFile {
     pub port_base: u16,
     /// The cell's subnet. Set only with namespace isolation.
     pub subnet: Option<Subnet>,
-    /// The cell's CA certificate. With the client certificate and key below, it lets curl and
-    /// Prometheus access the listeners that are not on loopback.
+    /// The cell's CA certificate. Together with the cell's client certificate and key, it lets curl
+    /// and Prometheus access the TLS listeners, which are the listeners not on loopback.
     pub ca: PathBuf,
     pub client_certificate: PathBuf,
     pub client_key: PathBuf,
@@ -48,7 +48,8 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// Returns the kind's name, which is also the `berth` subcommand that runs it.
+    /// Returns the name of this kind of process, such as `scheduler` or `node`. The name is also
+    /// the `berth` subcommand that runs the process.
     pub const fn name(self) -> &'static str {
         match self {
             Kind::Scheduler => "scheduler",
@@ -63,7 +64,8 @@ impl Kind {
 #[serde(deny_unknown_fields)]
 pub struct Process {
     pub kind: Kind,
-    /// Replica number of a scheduler, or else the host number.
+    /// The replica number if the process is a scheduler, and otherwise the number of the process's
+    /// host.
     pub number: u16,
     /// The id in the process's certificate.
     pub id: String,
@@ -90,7 +92,7 @@ impl Process {
         }
     }
 
-    /// Returns the identity from the pid file if that process is alive.
+    /// Returns the process identity that the pid file records, if that process is still alive.
     pub fn running(&self) -> Option<ProcessIdentity> {
         ProcessIdentity::read(&self.pid_file).filter(ProcessIdentity::is_alive)
     }

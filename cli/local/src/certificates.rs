@@ -34,8 +34,8 @@ pub fn issue(state: &Path, authority: &Authority, cell: &CellFile) -> Result<()>
         let role = match process.kind {
             Kind::Scheduler => Role::Scheduler,
             Kind::Node => Role::Node,
-            // Keepers and switches need no certificate: they talk only to their node, over a socket
-            // that only its user can open.
+            // Keepers and switches need no certificate: they talk only to their host's node, over a
+            // Unix socket that only the node's user can open.
             Kind::Keeper | Kind::Switch => continue,
         };
         let mut names: BTreeSet<String> =

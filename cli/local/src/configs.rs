@@ -189,11 +189,12 @@ fn node(
             memory_mib: Some(settings.host_memory_mib),
             numa: Vec::new(),
         },
-        // Reserve nothing per host: the memory for the machine itself was subtracted before the
-        // remainder was divided among the hosts.
+        // Reserve no capacity on each host: memory for the machine's own use was already subtracted
+        // before the rest was divided among the cell's hosts.
         reserve: ReserveOptions { cpu_milli: 0, memory_mib: 0 },
-        // A network namespace has its own loopback. Without a namespace, protect the machine's
-        // loopback, or guests would reach the cell's listeners there.
+        // If hosts have no network namespaces, block guests from the machine's loopback interface,
+        // where the cell's APIs listen. A host in a namespace has its own loopback, which needs no
+        // protection.
         guest_egress: match cell.isolation {
             Isolation::Namespaces => GuestEgress::Allow,
             Isolation::Processes => GuestEgress::LoopbackProtected,
@@ -203,8 +204,8 @@ fn node(
         cgroup_parent: "/".into(),
         allow_unconfined: settings.allow_unconfined,
         api: Vec::new(),
-        // All hosts run on this machine and share its memory, so they share one copy of each
-        // template.
+        // All hosts run on this machine and share its memory, so they use one directory of VM
+        // templates instead of one copy per host.
         clones: CloneOptions {
             enabled: true,
             idle: CloneOptions::default().idle.min(settings.spares),
@@ -259,9 +260,11 @@ fn switch(
     Ok(SwitchConfig {
         run_directory: host.run.clone(),
         state_directory: plan::data_directory(state, process),
-        // The tunnel uses the node's stream port number, over UDP.
+        // The switch's tunnel to other hosts listens on UDP, with the same address and port number
+        // as the node's TCP stream listener.
         tunnel: Some(address(node, "stream")?),
-        // Publish ports in the machine's root namespace, where local users expect them.
+        // Publish containers' ports in the machine's root network namespace, where local users
+        // expect them, instead of in each host's namespace.
         publish_namespace: (cell.subnet.is_some() && !settings.ports_at_hosts)
             .then(|| network::machine_namespace_path(&cell.name)),
         // Containers must not publish the SSH port or the cell's ports, on which the schedulers

@@ -12,7 +12,8 @@ use berth_cli_base::progress::Progress;
 use std::path::Path;
 use std::time::Duration;
 
-/// Timeout for the supervisor to release the lock, or for a start in progress to be rolled back.
+/// How long `berth down` waits for the lock on the state directory: for the cell's supervisor to
+/// exit, or for a `berth up` in progress to roll back.
 const TAKE_OVER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time that a process gets to exit after SIGTERM.
 const GRACE: Duration = Duration::from_secs(15);

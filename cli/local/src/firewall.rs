@@ -43,7 +43,8 @@ fn rules(name: &str, subnet: Subnet, listeners: &[u16], name_servers: &[Ipv4Addr
             format!("    ip daddr {server} meta l4proto {{ tcp, udp }} th dport 53 accept\n")
         })
         .collect();
-    // Deleting a missing table fails, so declare it first. The script runs as one transaction.
+    // The script declares the nftables table before deleting it, because deleting a missing table
+    // fails. The whole script runs as one transaction.
     format!(
         "table inet {table}\n\
          delete table inet {table}\n\
@@ -92,8 +93,8 @@ mod tests {
         assert!(rules.contains("table inet berth-b {"));
     }
 
-    /// Some machines also pass bridged traffic through the forward chain, including the frames
-    /// between switches.
+    /// The forward chain must accept traffic from the cell's bridge: some machines also pass
+    /// bridged packets through that chain, including the traffic between the hosts' switches.
     #[test]
     fn hosts_reach_each_other_by_any_protocol() {
         let subnet = super::super::subnet::choose("b", &[]).unwrap();

@@ -55,7 +55,8 @@ fn is_hypervisor_in(run: &Path, command_line: &[u8], working_directory: &Path) -
     if !name.starts_with("qemu-") {
         return false;
     }
-    // Include the trailing slash, so that `h1` does not match `h10`.
+    // Match the run directory with a trailing slash, so that the directory of host `h1` does not
+    // match paths of host `h10`.
     let folder = format!("{}/", run.display());
     working_directory.starts_with(run)
         || arguments.any(|argument| String::from_utf8_lossy(argument).contains(&folder))

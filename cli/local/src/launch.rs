@@ -33,7 +33,8 @@ pub fn launch(process: &Process, log_format: LogFormat) -> Result<(Child, Proces
         .stdin(Stdio::null())
         .stdout(log.try_clone().context("cannot duplicate a log file")?)
         .stderr(log);
-    // Drop `BERTH__*` overrides: a key for one role would be an unknown key for another.
+    // Do not pass `BERTH__*` configuration variables to the child process: a key meant for one
+    // role, such as the scheduler, would be rejected as unknown by the other roles.
     for (name, _) in std::env::vars_os() {
         if name.to_string_lossy().starts_with(ENVIRONMENT_PREFIX) {
             command.env_remove(name);
@@ -53,9 +54,9 @@ pub fn launch(process: &Process, log_format: LogFormat) -> Result<(Child, Proces
     Ok((child, identity))
 }
 
-/// Builds a command that bind-mounts `resolv_conf` over `/etc/resolv.conf` and then execs `program`
-/// under the same pid. New mounts on the machine still propagate into the namespace, because they
-/// may be datastores.
+/// Builds a command that bind-mounts `resolv_conf` over `/etc/resolv.conf` in a new mount
+/// namespace, and then execs `program` under the same pid. File systems that are mounted on the
+/// machine later still appear in that namespace, because they may be datastores.
 fn with_resolv_conf(resolv_conf: &Path, program: &Path) -> Command {
     const SCRIPT: &str = "mount --bind \"$0\" /etc/resolv.conf && exec \"$@\"";
     let mut command = Command::new("unshare");
@@ -72,7 +73,8 @@ pub fn own_program() -> Result<PathBuf> {
 }
 
 /// Spawns `command` in a network namespace. A child inherits the namespaces of the spawning thread,
-/// so a helper thread enters the namespace first. Mounts and cgroups stay the machine's.
+/// so a helper thread enters the namespace first. The child keeps the machine's mount and cgroup
+/// namespaces.
 fn spawn_inside(command: &mut Command, namespace: &str) -> Result<Child> {
     let path = format!("/run/netns/{namespace}");
     let file = File::open(&path).with_context(|| format!("cannot open {path}"))?;

@@ -54,8 +54,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-/// Timeout from the start of the first process until the cell serves. Includes the accelerator
-/// probe, which boots a guest.
+/// Timeout from the start of the cell's first process until the cell serves requests. Includes the
+/// time that nodes take to test their QEMU accelerator by booting a guest.
 const READY_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// Prepares the guest kernel and initramfs, and returns their directory.
@@ -149,7 +149,8 @@ fn prepare(
     let (isolation, reason) = isolation::decide(arguments.isolation)?;
     arguments.fit(isolation)?;
     let network_existed = network::exists(&arguments.name);
-    // The lock is held from choosing a subnet until the subnet is configured.
+    // Take the machine-wide network lock, and hold it from choosing a subnet until that subnet is
+    // configured, so that two cells cannot choose the same subnet.
     let machine = match isolation {
         Isolation::Namespaces => Some(network::lock_machine()?),
         Isolation::Processes => None,
@@ -231,8 +232,8 @@ fn require_short_paths(cell: &CellFile) -> Result<()> {
     Ok(())
 }
 
-/// Checks that a running cell has the requested options, because adopted processes keep their
-/// configuration.
+/// Checks that a cell that is already running was started with the options of this `berth up`,
+/// because running processes are reused and keep their old configuration.
 fn require_same(previous: Option<&CellFile>, planned: &CellFile) -> Result<()> {
     let Some(previous) = previous else { return Ok(()) };
     if previous.processes.iter().all(|process| process.running().is_none())
@@ -257,8 +258,8 @@ fn require_same(previous: Option<&CellFile>, planned: &CellFile) -> Result<()> {
     }
 }
 
-/// Checks that the ports in the machine's root namespace are free. No other program listens in the
-/// cell's own namespaces.
+/// Checks that the ports that the cell needs in the machine's root network namespace are free. The
+/// hosts' own namespaces need no check, because no other program listens there.
 fn require_free_ports(cell: &CellFile) -> Result<()> {
     let on_machine = cell
         .processes
@@ -268,7 +269,8 @@ fn require_free_ports(cell: &CellFile) -> Result<()> {
         .flat_map(|process| process.addresses.values().copied())
         .map(|address| match cell.isolation {
             Isolation::Processes => address,
-            // The bridge's address may not exist yet, so probe the port on loopback.
+            // The address of the cell's network bridge may not exist yet, so check on loopback
+            // whether the port is free.
             Isolation::Namespaces => (std::net::Ipv4Addr::LOCALHOST, address.port()).into(),
         })
         .collect();
@@ -362,10 +364,11 @@ async fn start(
     }
 }
 
-/// Rolls back a failed start: stops the processes that it started, and leaves adopted processes
-/// running.
+/// Rolls back a failed `berth up`: stops the processes that this invocation started, and keeps the
+/// processes that were already running.
 async fn undo(mut run: CellStartup, progress: &mut Progress) {
-    // Release the lock first: network teardown acquires it again.
+    // Release the machine-wide network lock first, because removing the cell's network acquires
+    // that lock again.
     drop(run.machine.take());
     progress.begin("undo");
     let started = run.members.started(&run.cell);

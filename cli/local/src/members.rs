@@ -47,12 +47,14 @@ pub struct Members {
 
 impl Members {
     pub fn new(log_format: LogFormat) -> Self {
-        // The channel is bounded in practice: each process has at most one pending event.
+        // An unbounded channel is safe here, because each supervised process has at most one
+        // pending event.
         let (sender, events) = mpsc::unbounded_channel();
         Self { log_format, members: BTreeMap::new(), started: Vec::new(), events, sender }
     }
 
-    /// Adopts the processes that are already running, and returns their number.
+    /// Starts supervising the cell's processes that an earlier `berth up` left running, and returns
+    /// their number.
     pub fn adopt(&mut self, cell: &mut CellFile) -> Result<usize> {
         for position in 0..cell.processes.len() {
             if let Some(identity) = cell.processes[position].running() {
@@ -100,7 +102,8 @@ impl Members {
                 Some(Err(error)) => format!("unknown status ({error})"),
                 None => "unknown status (started by an earlier `berth up`)".to_owned(),
             };
-            // The receiver is dropped once the supervisor starts to shut the cell down.
+            // Ignore the send error: the receiver of exit events is dropped once the supervisor
+            // starts to shut the cell down.
             let _ignored = sender.send(Event::Ended { position, exit_status });
         })
     }
@@ -184,7 +187,8 @@ impl Members {
         backoff
     }
 
-    /// Returns the processes that were started rather than adopted.
+    /// Returns the processes that this `berth up` started, excluding processes that were already
+    /// running.
     pub fn started<'a>(&self, cell: &'a CellFile) -> Vec<&'a Process> {
         self.started.iter().map(|position| &cell.processes[*position]).collect()
     }
@@ -229,8 +233,8 @@ pub async fn ended_within(identity: &ProcessIdentity, limit: Duration) -> Result
     receiver.await.context("the thread that watches a process panicked")?
 }
 
-/// Spawns a detached thread that blocks on a process. The thread ends with that process or with
-/// this program.
+/// Spawns a detached thread that runs `work`, which blocks until a watched process exits. The
+/// thread is never joined, so it may last until this program exits.
 fn watch(work: impl FnOnce() + Send + 'static) -> Result<()> {
     std::thread::Builder::new()
         .name("process-watch".to_owned())

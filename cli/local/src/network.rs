@@ -51,8 +51,8 @@ pub fn namespace_path(name: &str, host: u16) -> PathBuf {
     Path::new("/run/netns").join(namespace(name, host))
 }
 
-/// Returns the name given to the machine's root namespace, so that switches can serve published
-/// ports in it.
+/// Returns the name under which the machine's root network namespace is registered in `/run/netns`,
+/// so that the hosts' switches can enter that namespace to serve published ports.
 fn machine_namespace(name: &str) -> String {
     format!("{name}-up")
 }
@@ -173,12 +173,14 @@ impl Network {
     fn set_up_bridge(&self) -> Result<()> {
         let bridge = bridge(&self.name);
         if !has_link(&bridge) {
-            // Without a fixed MAC address, a bridge uses the lowest address of its ports and
-            // changes it when ports are added or removed. Hosts would then send to a stale address.
+            // Give the bridge a fixed MAC address. Otherwise Linux uses the lowest MAC address
+            // among the bridge's ports, which changes when ports are added or removed, and hosts
+            // would keep sending to the old address.
             let mac = self.subnet.bridge_mac();
             run("ip", &["link", "add", &bridge, "address", &mac, "type", "bridge"])?;
         }
-        // Disable IPv6, so that the machine is not reachable through a link-local address.
+        // Disable IPv6 on the cell's bridge, so that hosts and guests cannot reach the machine
+        // through the bridge's link-local address.
         let ipv6 = format!("/proc/sys/net/ipv6/conf/{bridge}/disable_ipv6");
         if Path::new(&ipv6).exists() {
             std::fs::write(&ipv6, "1").with_context(|| format!("cannot write {ipv6}"))?;
@@ -240,8 +242,8 @@ impl Network {
             if namespace_path(&self.name, host).exists() {
                 attempt(run("ip", &["netns", "del", &namespace(&self.name, host)]).map(drop));
             }
-            // A veth pair is deleted with its namespace, unless a process still holds the namespace
-            // open.
+            // Delete any veth interfaces that remain. Deleting a host's namespace normally removes
+            // them, but not while a process still holds that namespace open.
             let own = format!("{}-v{host}", self.name);
             for machine_end in std::iter::once(own).chain(uplinks::machine_ends(&self.name, host)) {
                 if has_link(&machine_end)
@@ -253,7 +255,8 @@ impl Network {
             }
         }
         if machine_namespace_path(&self.name).exists() {
-            // This removes only the name, not the machine's root namespace.
+            // This removes only the cell's name for the machine's root namespace from `/run/netns`.
+            // The namespace itself is unaffected.
             attempt(run("ip", &["netns", "del", &machine_namespace(&self.name)]).map(drop));
         }
         if exists(&self.name) {
@@ -309,6 +312,6 @@ impl Network {
     }
 }
 
-/// Marker file that records that forwarding was disabled before the first cell. The leading dot
-/// avoids a clash with a cell name.
+/// Name of the marker file that records that IPv4 forwarding was off before the first local cell
+/// enabled it. The leading dot avoids a clash with the files that are named after cells.
 const WAS_OFF: &str = ".was-off";

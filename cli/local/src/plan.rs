@@ -28,7 +28,8 @@ pub struct PlanInputs<'a> {
     pub state: &'a Path,
     pub ports: Ports,
     pub port_base: u16,
-    /// `None` if hosts run as plain processes.
+    /// The subnet of the hosts' network namespaces. `None` if hosts run as plain processes on
+    /// loopback.
     pub subnet: Option<Subnet>,
     pub resolver: &'a Resolver,
 }

@@ -32,7 +32,8 @@ impl Ports {
         Ok(Self { base })
     }
 
-    /// Returns the cell's whole port range, including the ports of members that do not exist yet.
+    /// Returns the cell's whole port range, including the ports reserved for replicas and hosts
+    /// that do not exist yet.
     pub fn all(self) -> Range<u16> {
         self.base..self.base + SPAN
     }
@@ -53,7 +54,8 @@ impl Ports {
         self.base + 30 + replica
     }
 
-    /// Returns the stream port of `host`. Hosts with their own namespace all use the same port.
+    /// Returns the port on which the node of `host` accepts streams, such as attach and logs. Hosts
+    /// with their own network namespace all use the same port.
     pub fn stream(self, host: u16, own_namespace: bool) -> u16 {
         self.base + 50 + if own_namespace { 0 } else { host }
     }

@@ -85,8 +85,9 @@ impl ProcessIdentity {
             return Ok(None);
         };
         match rustix::process::pidfd_open(pid, rustix::process::PidfdFlags::NONBLOCK) {
-            // Verify the process's identity after opening the pidfd: the pid may have been reused
-            // earlier, but an open pidfd always refers to the same process.
+            // Verify the process's identity only after opening the pidfd. The pid may already
+            // belong to another process, but once open, the pidfd stays bound to the process that
+            // is verified.
             Ok(pidfd) => Ok(self.is_alive().then_some(pidfd)),
             Err(rustix::io::Errno::SRCH) => Ok(None),
             Err(error) => Err(error).with_context(|| format!("cannot watch process {}", self.pid)),
@@ -109,7 +110,8 @@ fn start_ticks(stat: &str) -> Option<u64> {
     if state == "Z" || state == "X" {
         return None;
     }
-    // Field 22 of the line; the state was field 3.
+    // The start time is field 22 of `/proc/<pid>/stat`. The iterator has already consumed field 3,
+    // the state.
     fields.nth(18)?.parse().ok()
 }
 

@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 /// How processes in the hosts' namespaces resolve names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Resolver {
-    /// The machine's `/etc/resolv.conf` also works in a namespace. The firewall must allow these
-    /// servers if they run on this machine.
+    /// The machine's `/etc/resolv.conf` also works in the hosts' network namespaces. Holds the name
+    /// servers in that file, which the cell's firewall must allow if they run on this machine.
     AsOnMachine(Vec<Ipv4Addr>),
     /// Namespaces need their own `resolv.conf` with these upstream servers.
     Instead(Vec<Ipv4Addr>),
@@ -53,7 +53,8 @@ impl Resolver {
         }
     }
 
-    /// Returns the path of the namespaces' `resolv.conf`, if they need their own.
+    /// Returns the path of the `resolv.conf` for the hosts' network namespaces, or `None` if they
+    /// use the machine's file.
     pub fn file(&self, state: &Path) -> Option<PathBuf> {
         match self {
             Resolver::Instead(_) => Some(state.join("config/resolv.conf")),
@@ -61,7 +62,8 @@ impl Resolver {
         }
     }
 
-    /// Writes the namespaces' `resolv.conf`, if they need their own.
+    /// Writes a separate `resolv.conf` for the hosts' network namespaces, if they cannot use the
+    /// machine's file.
     pub fn write(&self, state: &Path) -> Result<()> {
         let Some(path) = self.file(state) else { return Ok(()) };
         let text: String =

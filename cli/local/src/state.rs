@@ -105,7 +105,8 @@ impl StateLock {
         }
     }
 
-    /// Takes the lock for `berth down`: signals the supervisor to release it, and waits.
+    /// Takes the state directory's lock for `berth down`. If the cell's supervisor holds the lock,
+    /// signals the supervisor to exit and waits for the lock.
     pub async fn take_over(state: &Path, limit: Duration) -> Result<StateLock> {
         let mut signalled: Option<ProcessIdentity> = None;
         let taken = berth_cli_base::clock::wait_until(limit, || {
@@ -136,14 +137,16 @@ impl StateLock {
         }
     }
 
-    /// Waits until `successor` holds the lock. Fails if `successor` exits first.
+    /// Waits until `successor`, the background supervisor, holds the state directory's lock. Fails
+    /// if `successor` exits first.
     pub async fn handed_to(
         state: &Path,
         successor: &ProcessIdentity,
         limit: Duration,
     ) -> Result<()> {
         let held = berth_cli_base::clock::wait_until(limit, || async {
-            // Only read the lock file: taking the lock even briefly could make the successor fail.
+            // Read the holder's identity from the lock file instead of trying the lock: holding the
+            // lock even briefly could make the background supervisor fail to acquire it.
             match ProcessIdentity::read(&state.join(LOCK)) {
                 Some(holder) if holder == *successor => Ok(()),
                 Some(_) | None => Err("it has not taken over".to_owned()),

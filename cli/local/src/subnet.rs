@@ -57,7 +57,8 @@ pub struct Network {
 
 /// Returns the first subnet for `name` that overlaps no network in `taken`.
 pub fn choose(name: &str, taken: &[Network]) -> Option<Subnet> {
-    // FNV-1a, chosen for brevity: any stable hash would do.
+    // Hash the cell's name to pick the first subnet to try. FNV-1a is used because it is short; any
+    // stable hash would do.
     let start = name
         .bytes()
         .fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));

@@ -6,7 +6,7 @@ use std::io::Write;
 use std::path::Path;
 
 pub fn print(state: &Path, cell: &CellFile, adopted: usize, has_images: bool) {
-    // A closed stdout must not stop the cell.
+    // Ignore write errors: a closed stdout must not make `berth up` fail and stop the cell.
     let _ignored = std::io::stdout().write_all(text(state, cell, adopted, has_images).as_bytes());
 }
 

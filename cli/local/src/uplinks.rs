@@ -77,8 +77,9 @@ fn machine_end(name: &str, letter: char, host: u16) -> String {
 }
 
 fn join(name: &str, host: u16, letter: char, uplink: &str) -> Result<()> {
-    /// Disables ARP replies and IPv6 on the bridge. The host has no address there and must not
-    /// answer for its other addresses.
+    /// Shell script that disables ARP replies and IPv6 on a host's uplink bridge. The host has no
+    /// IP address on the external network, and must not answer ARP requests there for the addresses
+    /// of its other interfaces.
     const DISABLE_ARP_AND_IPV6: &str = "cd /proc/sys/net && echo 8 > ipv4/conf/$0/arp_ignore && \
                            if [ -d ipv6 ]; then echo 1 > ipv6/conf/$0/disable_ipv6; fi";
     let namespace = namespace(name, host);

@@ -15,8 +15,8 @@ use std::time::Duration;
 /// A certificate is renewed when it has fewer than this many days left.
 pub const DAYS_BEFORE: u64 = 90;
 const PERIOD: Duration = Duration::from_secs(3600);
-/// Delay after the first failure, when the schedulers may still be starting. Doubles up to
-/// `PERIOD`.
+/// Delay before retrying a failed certificate renewal. Short at first, because the schedulers may
+/// still be starting; doubles after each failure, up to `PERIOD`.
 const FIRST_RETRY: Duration = Duration::from_secs(5);
 
 pub enum Issuer {
@@ -26,8 +26,8 @@ pub enum Issuer {
     Schedulers(Vec<String>),
 }
 
-/// Renews the certificate whenever it nears expiry. Never returns. Calls `issuer` again for each
-/// attempt.
+/// Renews this process's certificate whenever it nears expiry. Never returns. Calls `issuer` before
+/// each attempt, to determine where the new certificate is signed.
 pub async fn keep_renewed(tls: Tls, files: TlsFiles, issuer: impl AsyncFn() -> Issuer) {
     let mut retry = FIRST_RETRY;
     loop {
@@ -68,8 +68,9 @@ async fn renew(tls: &Tls, files: &TlsFiles, issuer: Issuer) -> Result<()> {
     Ok(tls.replace_certificate(files, &certificate)?)
 }
 
-/// Tries each scheduler separately, because the client does not fail over when a scheduler responds
-/// that it has no CA key.
+/// Requests a renewed certificate from each scheduler in `urls` in turn. The API client's own
+/// failover is not enough, because it does not try another scheduler when one responds that it has
+/// no CA key.
 async fn request_certificate(
     tls: &Tls,
     urls: &[String],

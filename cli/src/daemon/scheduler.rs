@@ -87,7 +87,8 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     tracing::info!("scheduler shutting down");
     docker.shutdown().await;
     api.shutdown().await;
-    // Transfers leadership first, so that the other replicas need not wait for an election timeout.
+    // If this replica is the Raft leader, `shutdown` first transfers leadership, so that the other
+    // replicas need not wait for an election timeout.
     scheduler.shutdown().await;
     match stopped {
         None => Ok(()),

@@ -42,7 +42,7 @@ const STATUSES: [&str; 7] =
     ["created", "running", "paused", "restarting", "removing", "exited", "dead"];
 
 impl Listing {
-    /// Checks the values of the filters.
+    /// Validates the values of the `docker ps` filters.
     pub fn checked(self) -> Result<Self, Invalid> {
         for status in self.filters.values("status") {
             if !STATUSES.contains(&status.as_str()) {
@@ -156,8 +156,8 @@ fn exposes(vm: &ContainerVm, value: &str) -> bool {
         .any(|(from, to, kind)| kind == protocol && from <= last && first <= to)
 }
 
-/// Returns the sort key for creation order. The ID breaks ties, since several container VMs may
-/// share a log index.
+/// Returns the key that sorts container VMs in creation order: the Raft log index of the creation,
+/// then the ID, because one command may create several VMs.
 fn age(vm: &ContainerVm) -> (u64, berth_model::ContainerId) {
     (vm.meta.created, vm.id)
 }

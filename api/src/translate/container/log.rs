@@ -99,8 +99,8 @@ pub fn read(request: &LogConfigRequest, id: ContainerId) -> Result<LogDriver, In
     }
 }
 
-/// Parses the `json-file` options. berth keeps a single log, limited to `max-size` times
-/// `max-file`.
+/// Parses the options of the `json-file` log driver. berth keeps one log per container instead of
+/// rotated files, and limits its size to `max-size` multiplied by `max-file`.
 fn json_file(options: &mut BTreeMap<String, String>) -> Result<LogDriver, Invalid> {
     let files = match options.remove("max-file") {
         None => 1,

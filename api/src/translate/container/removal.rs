@@ -12,7 +12,8 @@ pub struct Removal {
     /// Whether the image itself is deleted, not only untagged.
     pub whole: bool,
     pub answer: Vec<Value>,
-    /// Total size in bytes of the layers that no other image shares.
+    /// Bytes that deleting the image frees: the total size of its layers that no other image
+    /// shares.
     pub freed: u64,
 }
 
@@ -21,7 +22,8 @@ pub struct Removal {
 #[error("{0}")]
 pub struct Conflict(pub String);
 
-/// The state that determines whether an image can be removed.
+/// The containers and other images that determine whether an image can be removed, and how much
+/// space its removal frees.
 pub struct RemovalContext<'a> {
     /// Container VMs that use the image.
     pub users: Vec<&'a ContainerVm>,
@@ -93,8 +95,8 @@ fn untag(references: Vec<String>) -> Removal {
     Removal { references, whole: false, answer, freed: 0 }
 }
 
-/// Fails if the image cannot be deleted. `references` is the number of references that would
-/// remain.
+/// Fails with Docker Engine's conflict message if the image cannot be deleted. `references` is the
+/// number of the image's tags and digests that the request would not remove.
 fn conflict(
     image: &Image,
     references: usize,
@@ -176,8 +178,8 @@ mod tests {
         image
     }
 
-    /// Plans a removal and returns the untagged references followed by a `D` per deletion, or the
-    /// conflict message.
+    /// Plans an image removal. Returns the untagged references followed by one `D` for each
+    /// `Deleted` entry of the response, or the conflict message if the removal is refused.
     fn check(image: &Image, requested_name: &str, force: bool, users: &[VmState]) -> String {
         let reference = (!requested_name.starts_with("0101")).then_some(requested_name);
         let vms: Vec<_> =

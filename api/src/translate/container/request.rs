@@ -209,8 +209,8 @@ impl CreateRequest {
         (rows > 0 && columns > 0).then_some((rows, columns))
     }
 
-    /// Decides only whether the container has networking. `nic::requested_networks` determines
-    /// which networks.
+    /// Decides only whether the container has networking at all. `nic::requested_networks` later
+    /// determines the networks to which it attaches.
     fn network(&self, host: &HostConfig) -> Result<NetworkMode, Invalid> {
         let mode = host.network_mode.as_deref().unwrap_or_default();
         let disabled = self.network_disabled.unwrap_or(false) || mode == "none";
@@ -272,8 +272,8 @@ impl HostConfig {
         })
     }
 
-    /// Returns a warning if the requested CPU shares differ from `counted`, the value after
-    /// rounding.
+    /// Returns a warning for the client if the requested `CpuShares` differ from `counted`, the
+    /// value after rounding to berth's coarser scale.
     pub fn shares_warning(&self, counted: u64) -> Option<String> {
         let requested =
             self.cpu_shares.filter(|requested| u64::try_from(*requested) != Ok(counted))?;
@@ -326,7 +326,7 @@ impl HostConfig {
                 Ok(_) | Err(_) => Err(Invalid::bad("range of CPUs is from 0.01 up")),
             };
         }
-        // A quota of 0 or -1 means no limit, even if a period is set.
+        // A `CpuQuota` of 0 or -1 sets no CPU limit, even if `CpuPeriod` is set.
         let Ok(quota) = u64::try_from(quota) else { return Ok(None) };
         if quota == 0 {
             return Ok(None);
@@ -359,13 +359,14 @@ impl HostConfig {
     }
 }
 
-/// Converts Docker's CPU shares to berth's scale, where Docker's 1,024 equals 100. Only the ratios
-/// matter.
+/// Converts Docker's CPU shares to berth's scale, on which Docker's default of 1,024 is 100. Shares
+/// are relative weights, so the scale does not affect scheduling.
 pub fn our_shares(docker_shares: u64) -> Option<u64> {
     docker_shares.checked_mul(100).map(|shares| shares.div_ceil(1024))
 }
 
-/// Converts `numerator / denominator` CPUs to thousandths. Fails unless the result is an integer.
+/// Converts `numerator / denominator` CPUs to thousandths of a CPU. Fails if the conversion would
+/// need rounding.
 fn exact_milli(numerator: u64, denominator: u64, option: &str) -> Result<MilliCpus, Invalid> {
     let scaled = numerator.saturating_mul(1000);
     if scaled.is_multiple_of(denominator) && scaled < u64::MAX {

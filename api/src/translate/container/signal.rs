@@ -6,7 +6,8 @@ pub const SIGHUP: u8 = 1;
 pub const SIGKILL: u8 = 9;
 pub const SIGTERM: u8 = 15;
 
-/// Linux's signals on x86-64 and arm64; 32 and 33 belong to the C library.
+/// Names and numbers of Linux's signals on x86-64 and arm64. Signals 32 and 33 are omitted, because
+/// the C library reserves them.
 const NAMES: [(&str, u8); 35] = [
     ("HUP", 1),
     ("INT", 2),

@@ -33,12 +33,12 @@ pub struct ContainerOptions {
     pub open_stdin: bool,
     pub stdin_once: bool,
     pub stop_signal: Option<u8>,
-    /// Stop grace period in seconds. [`FOR_EVER`] means that the process is never killed for
-    /// exceeding it.
+    /// Grace period of a container stop, in seconds. With [`FOR_EVER`], a stop waits indefinitely
+    /// and never kills the process.
     pub stop_timeout: Option<u32>,
     pub cpu: Option<MilliCpus>,
     pub memory: Option<Bytes>,
-    /// Whether the client also requested swap.
+    /// Whether the client requested swap in addition to the memory limit.
     pub swap: bool,
     pub disk: Option<DiskSize>,
     /// The network mode. Defaults to egress-only networking.
@@ -197,7 +197,8 @@ pub const MEMORY_MIN: Bytes = Bytes::mib(6);
 /// Minimum size of a delta disk. A smaller disk cannot hold a journaling file system.
 const DISK_MIN: Bytes = Bytes::mib(16);
 
-/// Rejects memory and disk sizes that could be placed but are too small to run.
+/// Rejects memory and disk sizes that the scheduler would accept but that are too small for a
+/// container to run.
 fn check_sizes(options: &ContainerOptions) -> Result<(), Invalid> {
     if options.memory.is_some_and(|memory| memory < MEMORY_MIN) {
         return Err(Invalid::bad("Minimum memory limit allowed is 6MB"));
@@ -212,8 +213,8 @@ fn default_shell() -> Vec<String> {
     vec!["/bin/sh".to_owned(), "-c".to_owned()]
 }
 
-/// Checks that the parts of a demand are consistent. `cpus` is the cpuset, which refers to the VM's
-/// virtual CPUs.
+/// Checks a container's requested resources for consistency: the memory reservation must not exceed
+/// the limit, and the cpuset `cpus` may name only virtual CPUs that the VM has.
 pub fn check_demand(demand: &Demand, cpus: &str) -> Result<(), Invalid> {
     if demand.memory_reservation > demand.memory {
         return Err(Invalid::bad(
@@ -299,8 +300,9 @@ fn check_host_name(name: &str) -> Result<(), Invalid> {
     if fits { Ok(()) } else { Err(Invalid::bad(format!("invalid hostname format: {name}"))) }
 }
 
-/// Returns the client's mounts, plus the image's volumes at unused paths. An image volume always
-/// becomes a directory on the delta disk, even if its text looks like an encoded mount.
+/// Returns the client's mounts, plus the volumes that the image declares at paths that the client
+/// left free. An image's volume always becomes a directory on the delta disk: its path is never
+/// parsed as berth's text encoding of another mount type.
 fn volumes(options: &ContainerOptions, image: &ImageConfig) -> Vec<String> {
     let mounted = options.volumes.iter().map(|text| Mount::read(text).path().to_owned());
     let tmpfs = options.confinement.tmpfs.iter().map(|mount| mounts::clean(&mount.path));
@@ -332,8 +334,8 @@ fn union(one: &[String], other: &[String]) -> Vec<String> {
     one.iter().chain(other).collect::<BTreeSet<_>>().into_iter().cloned().collect()
 }
 
-/// Rejects the builder label. A client's container must not impersonate the builder, which is
-/// hidden and receives the endpoint's builds.
+/// Rejects a spec with the label that marks an endpoint's builder VM. A client's container must not
+/// impersonate the builder, which is hidden from Docker clients and receives the endpoint's builds.
 pub(crate) fn check_not_builder(spec: &ContainerSpec) -> Result<(), Invalid> {
     let label = berth_model::builder::BUILDER_LABEL;
     match spec.labels.contains_key(label) {

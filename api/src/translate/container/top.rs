@@ -8,7 +8,7 @@ use berth_model::container::guest_operation::ProcessInfo;
 use berth_model::{Bytes, Timestamp};
 use serde_json::{Value, json};
 
-/// The data that some columns need in addition to the process.
+/// Values that some `ps` columns need in addition to the process's own data.
 #[derive(Clone, Copy, Debug)]
 pub struct ColumnContext {
     pub now: Timestamp,
@@ -19,8 +19,8 @@ pub struct ColumnContext {
 /// A `ps` column: its `ps -o` names, its title and its formatter.
 struct Column(&'static [&'static str], &'static str, fn(&ProcessInfo, ColumnContext) -> String);
 
-/// Maximum number of columns in one request. Bounds the response size, since there may be many
-/// processes.
+/// Maximum number of `ps` columns in one `docker top` request. Bounds the response size, which is
+/// columns times processes.
 const COLUMNS_MAX: usize = 64;
 
 const COLUMNS: &[Column] = &[

@@ -54,8 +54,8 @@ pub fn read(checked: Value, vm: &ContainerVm) -> Result<(ContainerUpdate, Vec<St
     Ok((update, warnings))
 }
 
-/// Fields that an update writes back to the stored create request. Inspect echoes these fields, and
-/// later updates are validated against them.
+/// `HostConfig` fields that `docker update` writes back to the container's stored create request.
+/// `docker inspect` echoes these fields, and later updates are validated against them.
 const STORED_FIELDS: [&str; 6] =
     ["CpuPeriod", "CpuQuota", "CpuShares", "Memory", "MemorySwap", "NanoCpus"];
 
@@ -74,8 +74,8 @@ pub fn request(checked: &Value, vm: &ContainerVm) -> String {
     Value::Object(request).to_string()
 }
 
-/// Computes the new CPU limit. A new quota is combined with the previous period, and a new period
-/// with the previous quota.
+/// Computes the container's CPU limit after `docker update`. If the update sets only `CpuQuota` or
+/// only `CpuPeriod`, the other value comes from the `original` request.
 fn cpu(body: &HostConfig, original: &HostConfig) -> Result<Option<MilliCpus>, Invalid> {
     if body.cpu_quota.is_some_and(|quota| quota < 0) {
         return Err(Invalid::bad(
@@ -96,8 +96,8 @@ fn cpu(body: &HostConfig, original: &HostConfig) -> Result<Option<MilliCpus>, In
     requested.cpu()
 }
 
-/// Rejects an update that switches between `NanoCpus` and a quota and period. The container keeps
-/// the form that it was created with.
+/// Rejects an update that switches the CPU limit between its two forms: `NanoCpus`, and `CpuQuota`
+/// with `CpuPeriod`. A container keeps the form that it was created with.
 fn check_cpu_form(body: &HostConfig, original: &HostConfig) -> Result<(), Invalid> {
     let pairs = [
         (body.nano_cpus, "Nano CPUs", original.cpu_period, "CPU Period"),
@@ -167,8 +167,8 @@ mod tests {
         );
         let memory = r#"{"HostConfig":{"CpuShares":2,"Init":true,"Memory":7},"Image":"a"}"#;
         assert_eq!(check(original, json!({"Memory": 7})), memory);
-        // Cases without a usable stored `HostConfig`: a container created through `/v1`, and values
-        // that are not objects.
+        // The stored create request has no usable `HostConfig`: the request is empty, as for a
+        // container created through `/v1`, or its `HostConfig` is not a JSON object.
         let quota = r#"{"HostConfig":{"CpuQuota":50000}}"#;
         for original in ["", r#"{"HostConfig":[]}"#, r#"{"HostConfig":null}"#] {
             assert_eq!(check(original, json!({"CpuQuota": 50_000})), quota, "{original}");

@@ -218,8 +218,8 @@ fn check_memory_nodes(value: &Value) -> Result<(), FieldRefusal> {
     if is_default { Ok(()) } else { Err(FieldRefusal::NotYet(MEMORY_SET)) }
 }
 
-/// Accepts only the default isolation. The field is kept, because clients expect inspect to echo
-/// `default`.
+/// Accepts only an empty or `default` value for `Isolation`. The field stays in the stored request,
+/// because clients expect `docker inspect` to echo `default`.
 fn check_isolation(value: &Value) -> Result<(), FieldRefusal> {
     match value.as_str() {
         None if value.is_null() => Ok(()),
@@ -228,8 +228,8 @@ fn check_isolation(value: &Value) -> Result<(), FieldRefusal> {
     }
 }
 
-/// berth has a single runtime. Docker Engine's default runtime names are accepted, because clients
-/// use them to mean "no special runtime".
+/// Checks the `Runtime` field. berth has a single runtime, `vm`. Docker Engine's default runtime
+/// names are also accepted, because clients use them to mean "no special runtime".
 fn check_runtime(value: &Value) -> Result<(), FieldRefusal> {
     match value.as_str().unwrap_or_default() {
         "" | "vm" | "runc" | "io.containerd.runc.v2" => Ok(()),

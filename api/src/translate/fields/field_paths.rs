@@ -83,8 +83,8 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         visitor.visit_unit()
     }
 
-    /// Supplies 0 for numbers. Any other type that reaches this method fails, so no part of a type
-    /// is skipped silently.
+    /// Supplies 0 as the value of any numeric field. A non-numeric type that reaches this method
+    /// fails to deserialize, so no field is silently missing from the list of paths.
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         visitor.visit_u8(0)
     }

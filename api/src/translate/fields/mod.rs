@@ -48,29 +48,33 @@ pub const BODIES: &[(&str, &[Field])] = &[
 #[derive(Clone, Copy, Debug)]
 pub enum Rule {
     Honoured,
-    /// Accepted without effect, because Docker Engine on Linux with the classic image store ignores it.
-    /// Inspect may show it.
+    /// The request field is accepted but has no effect, because Docker Engine on Linux with the
+    /// classic image store also ignores it. `docker inspect` may still show the value.
     Ignored,
-    /// Permanently refused unless the value is a default. The text explains the limitation and the
-    /// alternative.
+    /// The request field will never be supported, and is refused unless it is unset or has one of
+    /// the listed defaults. The text explains the limitation and the alternative.
     Never(&'static str, &'static [Default]),
-    /// Not implemented yet, so refused unless the value is a default.
+    /// The request field is not implemented yet, and is refused unless it is unset or has one of
+    /// the listed defaults.
     NotYet(&'static str, &'static [Default]),
-    /// Accepted or refused depending on the value, as decided by this function.
+    /// The request field is accepted or refused depending on its value, as decided by this
+    /// function.
     Weighed(fn(&Value) -> Result<(), FieldRefusal>),
-    /// Part of a field that is refused as a whole.
+    /// The request field is nested in a parent field that is refused as a whole, so it needs no
+    /// rule of its own.
     Within,
 }
 
-/// A value that counts as unset, in addition to null, "", 0, false, [] and {}.
+/// A value for which a request field counts as unset, in addition to null, "", 0, false, [] and {}.
 #[derive(Clone, Copy, Debug)]
 pub enum Default {
-    /// Compared case-insensitively, because docker-py sends `False`.
+    /// A string that counts as unset. Compared case-insensitively, because docker-py sends `False`
+    /// for `false`.
     Text(&'static str),
     Number(i64),
 }
 
-/// A refusal by a [`Rule::Weighed`].
+/// The reason that the check function of a [`Rule::Weighed`] refuses a field's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FieldRefusal {
     Never(&'static str),
@@ -141,7 +145,8 @@ pub fn check_commit(body: Value) -> Result<Value, Refused> {
     COMMIT_TABLE.check("", body)
 }
 
-/// Fields that an update can change. The other fields of the body can be set only at creation.
+/// `HostConfig` fields that `docker update` can change. The other fields of an update's body can be
+/// set only when the container is created.
 const UPDATED: [&str; 11] = [
     "CpuShares",
     "Memory",
@@ -156,8 +161,9 @@ const UPDATED: [&str; 11] = [
     "RestartPolicy",
 ];
 
-/// Fields that are honoured at creation but cannot be updated. A field of an update body that is in
-/// neither this list nor [`UPDATED`] is refused even at creation.
+/// `HostConfig` fields that are supported when a container is created but that `docker update`
+/// cannot change. Any other field of an update's body that is not in [`UPDATED`] is unsupported
+/// even at creation.
 const FIXED: [&str; 3] = ["Init", "MemorySwappiness", "Ulimits"];
 
 /// Like [`check_container_create`], for `POST /containers/{id}/update`, whose body is a subset of
@@ -277,8 +283,9 @@ impl Table {
 }
 
 impl Table {
-    /// Like [`is_default`], but also true for a struct with no member set. Maps do not qualify,
-    /// because a key alone is a request (`--tmpfs /x` is `{"/x": ""}`).
+    /// Whether the request field at `path` counts as unset: [`is_default`] holds, or the field is a
+    /// struct whose members are all unset. A map with empty values is not unset, because a key
+    /// alone requests something (`--tmpfs /x` is `{"/x": ""}`).
     fn is_unset(&self, path: &str, value: &Value, defaults: &[Default]) -> bool {
         is_default(value, defaults)
             || self.has_under(path, ".")
@@ -290,8 +297,8 @@ impl Table {
     }
 }
 
-/// Applies `rule` and returns whether to keep the field. An unsupported field that has its default
-/// value is dropped.
+/// Applies `rule` to a request field, and returns whether the field stays in the checked request.
+/// An unsupported field is dropped if it is unset, and is an error otherwise.
 fn keep(
     path: &str,
     rule: Rule,

@@ -31,7 +31,7 @@ pub const NETWORK_CONNECT: &[Field] = &[
 
 pub const NETWORK_DISCONNECT: &[Field] = &[
     Field("Container", Honoured),
-    // A forced disconnect equals a normal disconnect, because only the container itself holds its
-    // network connection.
+    // `Force` needs no special handling: a network connection exists only as part of its container,
+    // so a normal disconnect removes it completely.
     Field("Force", Honoured),
 ];

@@ -19,7 +19,7 @@ pub const NETWORK_CREATE: &[Field] = &[
         ),
     ),
     Field("Internal", Honoured),
-    // Every network is attachable.
+    // `Attachable` needs no special handling, because containers can attach to every berth network.
     Field("Attachable", Honoured),
     Field(
         "Ingress",

@@ -114,7 +114,8 @@ pub const QUERIES: &[(&str, &[Field])] = &[
         "DELETE /images/{name}",
         &[
             Field("force", Honoured),
-            // berth's images have no parent images to prune.
+            // `noprune` needs no special handling, because removing an image in berth never removes
+            // parent images.
             Field("noprune", Honoured),
             Field("platforms", Honoured),
         ],

@@ -9,7 +9,8 @@ use expect_test::expect;
 use serde_json::json;
 use std::collections::BTreeSet;
 
-/// Fields of API 1.50 that are missing from bollard-stubs, which follows a later version.
+/// Fields of Docker API 1.50 that are missing from the bollard-stubs crate, which models a later
+/// API version.
 const REMOVED_LATER: [&str; 2] = ["MacAddress", "HostConfig.KernelMemoryTCP"];
 /// Fields that bollard-stubs has and API 1.50 lacks.
 const ADDED_LATER: [&str; 2] = [

@@ -79,7 +79,8 @@ fn image_keys(config: &Value) -> Map<String, Value> {
         .map(|(name, value)| (name.clone(), value.clone()))
         .collect();
     for name in ["Cmd", "Entrypoint"] {
-        // A client may send a single string instead of a list.
+        // A client may send `Cmd` or `Entrypoint` as a single string, so wrap such a string in a
+        // list.
         if let Some(word @ Value::String(_)) = image_config.get_mut(name) {
             *word = json!([&*word]);
         }

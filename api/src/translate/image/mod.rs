@@ -67,7 +67,8 @@ pub fn select<'a>(
                 image.references.iter().any(|reference| reference_matches(reference, pattern))
             })
         })
-        // The time filters run last because `created` parses the config document.
+        // Apply the time filters last, because `created` is expensive: it parses the image's JSON
+        // config.
         .map(|image| (created(image), image))
         .filter(|(created, _)| before.is_none_or(|bound| *created < bound))
         .filter(|(created, _)| since.is_none_or(|bound| *created > bound))
@@ -118,7 +119,7 @@ pub fn summary(image: &Image, containers: Option<usize>, shared: Option<Bytes>) 
         repo_digests: image.digests().cloned().collect(),
         created: time::seconds(created(image)),
         size: size(image.size),
-        // Docker reports -1 for "not calculated", here and in `containers`.
+        // Docker's API uses -1 for "not calculated", in both `shared_size` and `containers`.
         shared_size: shared.map_or(-1, size),
         labels: image.config.labels.clone().into_iter().collect(),
         containers: containers.map_or(-1, |count| i64::try_from(count).unwrap_or(i64::MAX)),

@@ -6,7 +6,8 @@ use serde::Deserialize;
 
 const AMD64: [&str; 3] = ["amd64", "x86_64", "x86-64"];
 
-/// The variant is not compared: as with Docker Engine, `linux/amd64/v3` matches a plain amd64 image.
+/// An OCI platform without its CPU variant. The variant is ignored, so `linux/amd64/v3` matches a
+/// plain amd64 image, as in Docker Engine.
 #[derive(Deserialize)]
 struct Platform {
     os: String,
@@ -23,8 +24,8 @@ pub fn check_incoming(requested: &[String]) -> Result<(), Invalid> {
     }
 }
 
-/// Checks the requested platforms for the stored image `reference`. Any platform but linux/amd64 is
-/// "not found", as in Docker Engine's classic image store.
+/// Checks the platforms that a client requested for the stored image `reference`. Any platform
+/// other than linux/amd64 gives a "not found" error, as in Docker Engine's classic image store.
 pub fn check_stored(requested: &[String], reference: &str) -> Result<(), Invalid> {
     match first_foreign(requested)? {
         None => Ok(()),

@@ -45,7 +45,8 @@ pub fn limit(requested: Option<u32>) -> Result<u32, Invalid> {
 /// The filters on search results.
 pub struct SearchFilters {
     official: Option<bool>,
-    /// Registries do not report automated builds, so `is-automated=true` matches nothing.
+    /// The `is-automated` search filter. Registries do not report automated builds, so `true`
+    /// matches no result.
     automated: bool,
     stars: u64,
 }

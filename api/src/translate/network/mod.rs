@@ -22,7 +22,8 @@ use std::net::Ipv4Addr;
 pub const FILTERS: &[&str] = &["dangling", "driver", "id", "label", "name", "scope", "type"];
 /// Driver name reported for all networks that clients create.
 pub const DRIVER: &str = "bridge";
-/// Driver name reported for container networks, which operators create.
+/// Driver name reported for the external networks that operators create, which berth calls
+/// container networks.
 pub const EXTERNAL: &str = "external";
 /// Name of Docker's predefined network for containers without networking.
 pub const NONE: &str = "none";
@@ -41,8 +42,8 @@ pub struct Listed<'a> {
     pub driver: &'static str,
     /// The subnet and its gateway address.
     subnet: Option<(Subnet, Ipv4Addr)>,
-    /// The network's record in the fleet. `None` for `none`, and for `bridge` before its first
-    /// container.
+    /// The network's record in the fleet. `None` for the predefined network `none`, and for the
+    /// default network `bridge` until its first container is created.
     pub kept: Option<&'a Network>,
 }
 
@@ -125,8 +126,9 @@ impl<'a> Listed<'a> {
         }
     }
 
-    /// Renders the network as `docker network inspect` does. `created` is the endpoint's creation
-    /// time. `running` are the attached running containers, which the network list omits.
+    /// Renders the network as `docker network inspect` does. `created` is the creation time of the
+    /// network's endpoint. `running` yields the running containers attached to the network, and is
+    /// empty for `docker network ls`.
     pub fn show<'b>(
         &self,
         created: Timestamp,
@@ -211,7 +213,7 @@ impl<'a> Listed<'a> {
         let kind = if predefined { "builtin" } else { "custom" };
         let empty = BTreeMap::new();
         let labels = self.kept.map_or(&empty, |network| &network.meta.labels);
-        // Predefined networks always count as used.
+        // The `dangling` filter selects unused networks, but never a predefined network.
         let dangling = !predefined && !is_used;
         Ok(filters.boolean("dangling")?.is_none_or(|wanted| wanted == dangling)
             && filters.pass("name", |wanted| self.name.contains(wanted))

@@ -19,8 +19,8 @@ const NO_IP6: &str =
 /// Driver options that limit a container's outbound and inbound rate, in bytes per second.
 const RATE_OUT: &str = "berth.rate.out";
 const RATE_IN: &str = "berth.rate.in";
-/// Lowest rate limit, in bytes per second. Below it, a full frame is delayed for longer than a
-/// client would wait.
+/// Lowest network rate limit that a container may request, in bytes per second. At a lower rate,
+/// one full-size Ethernet frame would be delayed for longer than a client would wait.
 const RATE_MIN: u64 = 1_000;
 
 /// The fields of Docker's `EndpointSettings` that a request may contain.
@@ -34,8 +34,9 @@ pub struct EndpointRequest {
     pub aliases: Option<Vec<String>>,
     pub driver_opts: Option<BTreeMap<String, String>>,
     pub gw_priority: Option<i64>,
-    /// An IP address that the client copied from inspect output, as with `endpoint_id`. This field
-    /// requests no address, and only reveals whether `mac_address` was generated.
+    /// Set, like `endpoint_id`, when the client copied these settings from another container's
+    /// inspect output. This field does not request an IP address. It serves only to detect whether
+    /// `mac_address` was generated from that address.
     #[serde(rename = "IPAddress")]
     pub ip_address: Option<String>,
     #[serde(rename = "EndpointID")]
@@ -72,7 +73,8 @@ impl EndpointRequest {
         if non_empty(&addresses.ipv6).is_some() {
             return Err(Invalid::bad(NO_IP6));
         }
-        // Drop a copied MAC address that was derived from the old container's IP address.
+        // If the client copied these settings from another container's inspect output, ignore a MAC
+        // address that was generated from that container's IP address.
         let old_address = self.ip_address.as_ref().and_then(|text| text.parse().ok());
         let mac = non_empty(&self.mac_address).map(|text| read_mac(&text)).transpose()?;
         let copied = non_empty(&self.endpoint_id).is_some();
@@ -117,8 +119,8 @@ pub fn rates(options: &BTreeMap<String, String>) -> Result<Rates, Invalid> {
     Ok(rates)
 }
 
-/// Parses a rate such as `10M`, in powers of 1,000. Case-insensitive, because the docker CLI
-/// lowercases `--network`.
+/// Parses a network rate such as `10M`, with suffixes in powers of 1,000. Suffixes are
+/// case-insensitive, because the Docker CLI lowercases the value of `--network`.
 fn read_rate(text: &str) -> Option<u64> {
     notation::rate(text).filter(|rate| *rate >= RATE_MIN)
 }
@@ -279,8 +281,8 @@ fn settings(
     if network.is_some_and(|network| !network.is_default() && network.outer.is_none()) {
         endpoint.dns_names = Some(names(vm, nic));
     }
-    // A MAC address set by the client is shown even before the start. Generated MACs end with the
-    // IP address.
+    // Show a MAC address that the client set even if the container is not running. A generated MAC
+    // address is recognized by its last four bytes, which equal the NIC's IPv4 address.
     if network.is_some_and(|network| network.outer.is_none())
         && nic.mac[2..] != nic.address.octets()
     {
@@ -292,7 +294,8 @@ fn settings(
         endpoint.endpoint_id = Some(endpoint_id(vm.id, nic.network));
         endpoint.gateway = Some(network.gateway.to_string());
         endpoint.mac_address = Some(show_mac(nic.mac));
-        // The DHCP server of a container network may not have assigned an address yet.
+        // On an external network, the NIC has no IP address until that network's DHCP server
+        // assigns one.
         if !nic.address.is_unspecified() {
             endpoint.ip_address = Some(nic.address.to_string());
             endpoint.ip_prefix_len = Some(network.subnet.prefix.into());
@@ -325,8 +328,8 @@ fn names(vm: &ContainerVm, nic: &Nic) -> Vec<String> {
     names
 }
 
-/// Adds the members of `Networks` that Docker Engine shows even when they are empty, and spells driver options as
-/// the create request did.
+/// Completes `Networks` in the inspect output: adds the fields that Docker Engine shows even when
+/// they are empty, and shows `DriverOpts` exactly as the create request wrote them.
 pub fn complete(networks: &mut Value, request: &CreateRequest) {
     let config = request.networking_config.as_ref();
     let requested = config.and_then(|config| config.endpoints_config.as_ref());
@@ -352,12 +355,13 @@ pub fn complete(networks: &mut Value, request: &CreateRequest) {
     }
 }
 
-/// Adapts `Networks` to API versions before 1.45, which list the short id as an alias. `has_names`
-/// is false before 1.44, which had no `DNSNames`.
+/// Adapts `Networks` in the inspect output to API versions before 1.45, which list the container's
+/// short ID in `Aliases`. `has_names` is false for versions before 1.44, which have no `DNSNames`
+/// field.
 pub fn show_to_older(networks: &mut Value, container: ContainerId, has_names: bool) {
     for (_, endpoint) in networks.as_object_mut().into_iter().flatten() {
         let Some(members) = endpoint.as_object_mut() else { continue };
-        // The default network has no DNS names.
+        // Add no alias on a network without DNS names, such as the default network.
         if !members.get("DNSNames").is_some_and(Value::is_array) {
             continue;
         }

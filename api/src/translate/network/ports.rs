@@ -145,7 +145,8 @@ pub fn summary(vm: &ContainerVm, context: &InspectContext<'_>) -> Value {
 
 /// Returns the container's own address, if its ports are published there instead of on hosts.
 fn own_address(vm: &ContainerVm, context: &InspectContext<'_>) -> Option<Ipv4Addr> {
-    // Fast path for long container lists: container networks are rare.
+    // Skip the lookup unless the container is attached to an external network. Such containers are
+    // rare, so this speeds up long container lists.
     if context.networks.iter().all(|network| network.outer.is_none()) {
         return None;
     }
@@ -153,8 +154,9 @@ fn own_address(vm: &ContainerVm, context: &InspectContext<'_>) -> Option<Ipv4Add
     external_address(vm.spec.network.attachments()?, find).map(|(_, address)| address)
 }
 
-/// If the container's default route is on a container network, returns that network and the
-/// container's address there. Ports are published at that address.
+/// If the container's default route is on an external network (a "container network"), returns that
+/// network and the container's address there. The container's ports are then published at that
+/// address instead of on hosts.
 pub fn external_address<'a>(
     attached: &Attachments,
     find: impl Fn(NetworkId) -> Option<&'a Network>,

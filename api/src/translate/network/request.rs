@@ -10,15 +10,18 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 pub const MTU_OPTION: &str = "com.docker.network.driver.mtu";
-/// With `false`, containers on the network can reach each other only on published ports.
+/// Docker's network option for inter-container communication. If it is `false`, containers on the
+/// network can reach each other only on published ports.
 pub const ICC_OPTION: &str = "com.docker.network.bridge.enable_icc";
-/// Options that are accepted only with the value that every berth network has anyway.
+/// Docker network options whose behaviour is fixed in berth, each with the only value that is
+/// accepted.
 pub const GIVEN_OPTIONS: [(&str, &str); 2] = [
     ("com.docker.network.bridge.enable_ip_masquerade", "true"),
     ("com.docker.network.bridge.host_binding_ipv4", "0.0.0.0"),
 ];
 
-/// Hidden network options. They record settings that have no effect but that inspect must echo.
+/// Keys under which a network's options record requested settings that have no effect but that
+/// `docker network inspect` must echo. These keys are hidden from clients.
 pub const ATTACHABLE: &str = "berth.requested.attachable";
 pub const RANGE_GIVEN: &str = "berth.requested.ip-range";
 
@@ -75,8 +78,8 @@ impl NetworkRequest {
         check_name(&name)?;
         check_driver(self.driver.as_deref().unwrap_or_default())?;
         let mut options = self.options.unwrap_or_default();
-        // Store the value `auto` as `drawn`, its name in earlier releases, because older schedulers
-        // accept only that name.
+        // Store the value `auto` of the address retention option as `drawn`, the value's name in
+        // earlier releases, because older schedulers accept only that name.
         if let Some(policy) =
             options.get_mut(KeptAddresses::OPTION).filter(|value| *value == "auto")
         {
@@ -162,8 +165,9 @@ fn check_driver(driver: &str) -> Result<(), Invalid> {
     }
 }
 
-/// Returns the MTU and the inter-container trust level. The address retention option is only
-/// validated. Any other option must match `GIVEN_OPTIONS`.
+/// Returns the network's MTU and whether its containers may reach each other (`Trust`). The option
+/// `KeptAddresses::OPTION` is validated but not returned. Any other option must match
+/// `GIVEN_OPTIONS`.
 fn read_options(options: &BTreeMap<String, String>) -> Result<(u16, Trust), Invalid> {
     let (mut mtu, mut trust) = (MTU, Trust::Open);
     for (option, value) in options {
@@ -219,9 +223,9 @@ fn read_subnet(text: &str) -> Result<Subnet, Invalid> {
     text.parse().map_err(|error| Invalid::bad(format!("invalid subnet: {error}")))
 }
 
-/// Parses an IPv6 subnet. Only the prefix is configurable: the remaining bits are the container's
-/// IPv4 address. A gateway is accepted if it is derived from the IPv4 `gateway`, as in the output
-/// of inspect.
+/// Parses a network's IPv6 subnet. Only the prefix is configurable, because each container's IPv6
+/// address is the prefix plus the container's IPv4 address. An IPv6 gateway is accepted only if it
+/// is derived in that way from the IPv4 `gateway`, as in the output of inspect.
 fn read_subnet6(config: IpamConfig, gateway: Option<Ipv4Addr>) -> Result<Subnet6, Invalid> {
     let text = config.subnet.unwrap_or_default();
     let subnet: Subnet6 =

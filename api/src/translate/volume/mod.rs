@@ -15,8 +15,9 @@ use std::collections::BTreeMap;
 pub const DRIVER: &str = "local";
 /// Label that marks anonymous volumes, as in Docker Engine.
 pub const ANONYMOUS: &str = "com.docker.volume.anonymous";
-/// Label that sets the size of a new or existing volume. The stock client has no other way to
-/// modify a volume. The label is not stored, because the next resize would make it stale.
+/// Label with which `docker volume create` sets the size of a new volume or resizes an existing
+/// volume. The Docker CLI has no other way to modify a volume. The label is not stored on the
+/// volume, because the next resize would make it stale.
 pub const CAPACITY_LABEL: &str = "berth.capacity";
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
@@ -85,8 +86,9 @@ impl VolumeSettings {
         self.capacity.filter(|size| self.grows && *size != volume.size)
     }
 
-    /// Returns true if the requested options conflict with the existing `volume`. The original
-    /// capacity is no conflict, even if the volume has grown since.
+    /// Returns true if the requested options conflict with the existing `volume`. Requesting the
+    /// capacity with which the volume was created is not a conflict, even if the volume has grown
+    /// since.
     pub fn contradicts(&self, volume: &Volume) -> bool {
         let original_capacity =
             read_options(&volume.options).ok().and_then(|(_, capacity)| capacity);

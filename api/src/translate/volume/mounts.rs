@@ -58,12 +58,13 @@ pub struct MountRequests {
     pub memory: BTreeSet<String>,
 }
 
-/// A request to mount a pushed path.
+/// A request to bind-mount a path from the files that were uploaded with `berth files push`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BindRequest {
     pub source: String,
     pub read_only: bool,
-    /// If true, a missing source below a pushed directory is created as a directory.
+    /// Whether to create the bind source as a directory if it is missing but is below a directory
+    /// that was uploaded with `berth files push`.
     pub create: bool,
 }
 
@@ -79,7 +80,7 @@ pub struct VolumeMountRequest {
     pub read_only: bool,
     /// If true, an empty volume is populated with the image's files at the mount point.
     pub copy: bool,
-    /// See `VolumeMount::subpath`.
+    /// The file or directory to mount, relative to the volume's root. Empty for the whole volume.
     pub subpath: String,
 }
 
@@ -187,8 +188,8 @@ fn bind_request(
     Ok((target(path)?, Requested::Bind(BindRequest { source, read_only, create })))
 }
 
-/// Rejects shared propagation. The other modes have no effect, because nothing else mounts below a
-/// pushed path.
+/// Rejects shared mount propagation for a bind mount. The private and slave modes are accepted but
+/// have no effect, because nothing is ever mounted below the bind source.
 fn check_propagation(mode: &str) -> Result<(), Invalid> {
     match mode {
         "" | "private" | "rprivate" | "slave" | "rslave" => Ok(()),
@@ -269,7 +270,8 @@ fn read_modes(modes: &str) -> Result<(bool, bool), Invalid> {
         match mode {
             "ro" => read_only = true,
             "nocopy" => copy = false,
-            // `z` and `Z` are no-ops: volumes are not shared under SELinux labels.
+            // `z` and `Z` request SELinux relabelling. They have no effect, because berth does not
+            // use SELinux labels to share volumes.
             "rw" | "z" | "Z" => {}
             _ => return Err(Invalid::bad(format!("invalid mode: {modes}"))),
         }
@@ -287,7 +289,8 @@ impl Mount {
         Invalid::bad(format!("invalid mount config for type \"{kind}\": {text}"))
     }
 
-    /// Rejects the options of every mount type except `own`.
+    /// Rejects a mount that sets the options of another mount type. `own` names the only options
+    /// field allowed, such as `BindOptions`.
     pub fn check_options(&self, own: &str) -> Result<(), Invalid> {
         let option_fields = [
             ("BindOptions", self.bind_options.is_some()),

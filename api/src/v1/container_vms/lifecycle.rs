@@ -15,7 +15,8 @@ use std::time::Duration;
 
 /// How long the planner may take to choose a datastore.
 const PLACE_DEADLINE: Duration = Duration::from_secs(30);
-/// Names of the steps that roll back earlier steps of a request.
+/// Step names under which a request records its rollback commands, so that a retry with the same
+/// idempotency key can find them.
 const ROLLBACK_START: &str = "take back";
 const REMOVE: &str = "remove";
 
@@ -46,8 +47,9 @@ pub fn refused(fleet: &Fleet, explanation: &Explanation) -> Problem {
     problem
 }
 
-/// Returns the error to report for a refused request, given the result of its rollback. If the
-/// rollback is unconfirmed, the planner may keep trying and the request may still take effect.
+/// Returns the error to report for a refused create or start, given the result of rolling that
+/// request back. If the rollback is unconfirmed, the error warns that the planner may still place
+/// the VM.
 fn refusal_after_rollback(refusal: Problem, rollback: Result<(), Problem>) -> Problem {
     match rollback {
         Ok(()) => refusal,
@@ -142,8 +144,8 @@ pub async fn run(
         streams: &streams,
         principal: &write.principal,
     };
-    // Do not relocate for a conditional request: a relocation modifies the container VM, so the
-    // client's `If-Match` would fail.
+    // Do not relocate the container VM to another cluster if the request is conditional: a
+    // relocation modifies the VM's record, so the client's `If-Match` would fail.
     let turn = match vm {
         Some(vm) => starter.prepare_start(&api.shared, &fleet, vm, condition.is_none()).await,
         None => StartTurn::default(),
@@ -157,7 +159,8 @@ pub async fn run(
         };
         prepared.map_err(|reason| Problem::new(ProblemKind::StartFailed, reason))?;
     }
-    // On a retry of this request, the run that the first attempt started may already have ended.
+    // Leave the previous epoch unknown if an earlier attempt of this request already submitted the
+    // start: the VM's current epoch may belong to that start's run, which may already have ended.
     let previous_epoch = vm.filter(|_| !write.has_done(&fleet, "start")).map(|vm| vm.epoch);
     let start = CommandBody::StartContainer { id };
     let index = write.submit_if(api, owner, "start", condition, start).await?.revision.index;
@@ -182,7 +185,8 @@ pub async fn run(
         Ok(Ok(StartOutcome::Ran)) => Ok(WaitOutcome::Yes),
         Ok(Ok(StartOutcome::Refused(explanation))) => {
             let problem = refused(&newest(api), &explanation);
-            // The client gets an error, so the container VM must not start later.
+            // No host can take the container VM, and the client gets an error. Cancel the start, so
+            // that the VM does not start later.
             let stop = CommandBody::StopContainer { id, order: None };
             let stopped = write.submit(api, owner, ROLLBACK_START, stop).await;
             Err(refusal_after_rollback(problem, stopped.map(drop)))
@@ -211,7 +215,8 @@ pub async fn run(
     }
 }
 
-/// Tries other datastores for a first start whose client does not wait.
+/// Follows a container VM's first start in the background, for a client that did not set `?wait`.
+/// If the placement is refused, relocates the VM to other datastores and tries again.
 async fn follow_start(
     api: Api,
     principal: Principal,

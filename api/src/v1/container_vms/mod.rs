@@ -302,8 +302,8 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
     let vm = lookup::container_vm(&call.caller, fleet, call.path("container"))?;
-    // During a migration, a recovery or host downtime, the view changes although the container VM's
-    // record does not.
+    // During a migration, an HA recovery or host downtime, the response changes although the
+    // container VM's record does not, so the ETag must then be the whole fleet's revision.
     let is_in_transition = fleet.migration_of(vm.id).is_some()
         || fleet.is_recovering(vm.id)
         || fleet.downtime_of_host(vm).is_some();
@@ -322,7 +322,8 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
     if call.flag("dry_run") {
         let mut trial = trial(api, &reading.fleet, resolved).await?;
         if call.caller.endpoint.is_some() {
-            // Preemption victims may belong to other tenants.
+            // Hide from a tenant the VMs that the placement would preempt, because they may belong
+            // to other tenants.
             trial.victims.clear();
         }
         return Ok(HttpResponse::Ok().json(trial));
@@ -372,7 +373,8 @@ fn respond(api: &Api, id: ContainerId, status: StatusCode) -> Result<HttpRespons
 /// Runs a dry run: computes where the container VM would be placed if it were created and started.
 async fn trial(api: &Api, fleet: &Arc<Fleet>, resolved: Resolved) -> Result<TrialView, Problem> {
     let Resolved { owner, mut new, .. } = resolved;
-    // The default network is created on first use, and does not affect placement.
+    // Run the trial without a network. The default network may not exist yet, because it is created
+    // on first use, and it does not affect placement.
     new.spec.network = NetworkMode::None;
     let (demand, fleet_snapshot) = (new.spec.demand.clone(), Arc::clone(fleet));
     let _permit = api.query_permit().await?;

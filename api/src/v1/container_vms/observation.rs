@@ -154,7 +154,8 @@ fn conflict(detail: impl Into<String>) -> Problem {
     Problem::new(ProblemKind::Conflict, detail.into())
 }
 
-/// Splits output into lines. A write can end in the middle of a line or of a character.
+/// Splits a container's output into lines. A chunk of output can end in the middle of a line or of
+/// a UTF-8 character.
 #[derive(Default)]
 struct Lines {
     lines: Vec<(OutputStream, u64, Vec<u8>)>,

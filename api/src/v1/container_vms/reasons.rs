@@ -74,7 +74,8 @@ fn arrival(fleet: &Fleet, vm: &ContainerVm, host: &Host) -> String {
     let migration = fleet.ended_migrations().rev().find(|one| {
         one.container == vm.id && matches!(one.outcome(), Some(MigrationOutcome::Moved(_)))
     });
-    // A cold migration starts a new run.
+    // The migration explains the placement only if the VM has not been restarted since. A migration
+    // that is not live itself starts a new run, so allow for one more epoch.
     let is_current = |one: &&Migration| {
         one.to == host.id && one.epoch.0 + u64::from(one.manner != Manner::Live) >= vm.epoch.0
     };
@@ -84,8 +85,8 @@ fn arrival(fleet: &Fleet, vm: &ContainerVm, host: &Host) -> String {
     }
     let is_restart = |(_, lost): &(_, &AffectedVm)| match lost.fate {
         RecoveryState::Restarting { .. } => true,
-        // A later run may be on the same host as the HA restart, so also check that the current run
-        // is the restarted run.
+        // Check that the current run is the run that HA restarted. Matching the host is not enough,
+        // because a later start may have placed the VM on the same host.
         RecoveryState::Restarted { host: on } => {
             let is_that_run = vm.epoch.0 == lost.epoch.0 + 1
                 || matches!(vm.state, VmState::Running { started_at, .. } if started_at <= lost.since);
@@ -128,7 +129,8 @@ fn constraints(fleet: &Fleet, caller: &Caller, vm: &ContainerVm) -> Vec<String> 
     {
         found.push(format!("Its host must have the label {name}={value}."));
     }
-    // Derived rules are not stored, and a tenant does not see other tenants' rules.
+    // List only the stored placement rules that the caller may see. This omits the rules that berth
+    // derives itself, and other tenants' rules.
     let matched = fleet.matched(vm.endpoint(), vm.labels());
     let rules = matched.iter().filter_map(|matched| fleet.rule(matched.rule.id));
     for rule in rules.filter(|rule| caller.reaches(rule.meta.endpoint)) {

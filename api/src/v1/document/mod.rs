@@ -56,7 +56,8 @@ pub struct Document {
     /// produce `$ref`s.
     generator: RefCell<SchemaGenerator>,
     definitions: Map<String, Value>,
-    /// Schemas of responses projected by `fields=`, each created on first reference.
+    /// Schemas of responses that the `fields=` parameter reduces to selected fields, so that no
+    /// field is required. Each is created on first reference.
     partials: RefCell<Map<String, Value>>,
     problems: RefCell<Map<String, Value>>,
 }
@@ -173,7 +174,8 @@ impl Document {
         rendered
     }
 
-    /// Returns a copy of `schema` without `required`. References point to partial copies too.
+    /// Returns a copy of `schema` in which no field is required, for responses reduced by
+    /// `fields=`. Each `$ref` in the copy points to a copy of the same form.
     fn partial(&self, schema: &Value) -> Value {
         match schema {
             Value::Object(keywords) => {
@@ -188,8 +190,8 @@ impl Document {
                             let reference = format!("#/components/schemas/{partial_name}");
                             rendered.insert("$ref".to_owned(), json!(reference));
                         }
-                        // Without a required tag, a value may match several variants, so `oneOf`
-                        // becomes `anyOf`.
+                        // Once an enum's tag field is optional, a value may match several variants,
+                        // so `oneOf` becomes `anyOf`.
                         ("oneOf", value) => {
                             rendered.insert("anyOf".to_owned(), self.partial(value));
                         }
@@ -207,14 +209,16 @@ impl Document {
 
     fn define_partial(&self, name: &str, partial_name: &str) {
         let Some(full_schema) = self.definitions.get(name) else { return };
-        // Insert a placeholder first, so that a recursive schema terminates.
+        // Insert a placeholder first, so that converting a schema that refers to itself does not
+        // recurse forever.
         let existing = self.partials.borrow_mut().insert(partial_name.to_owned(), Value::Null);
         let rendered = existing.unwrap_or_else(|| self.partial(full_schema));
         self.partials.borrow_mut().insert(partial_name.to_owned(), rendered);
     }
 
     fn body(&self, body: &Body) -> Value {
-        // A test validates every example against its schema.
+        // The example always parses: a test validates every request body example against its
+        // schema.
         let example: Value = serde_json::from_str(body.example).unwrap_or_default();
         json!({
             "required": body.required,

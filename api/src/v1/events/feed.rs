@@ -18,8 +18,9 @@ pub struct EventFeedFilter {
 }
 
 impl EventFeedFilter {
-    /// Returns the events after index `after`. Uses the owner's history if there is an owner,
-    /// because an endpoint's history reaches further back than the shared history.
+    /// Returns the events after Raft log index `after`. If the filter selects an endpoint
+    /// (`owner`), reads that endpoint's own event history, which reaches further back than the
+    /// cell-wide history.
     pub fn events_after<'a>(
         &self,
         fleet: &'a Fleet,
@@ -49,7 +50,8 @@ pub fn gone(reason: &str) -> Problem {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EventPage {
     pub events: Vec<EventView>,
-    /// Index up to which all events have been examined.
+    /// Raft log index up to which all events have been examined. The next page starts after this
+    /// index.
     pub after: u64,
     pub more: bool,
 }

@@ -50,9 +50,10 @@ impl Streams {
 /// Opens a stream of the events after index `after`.
 pub fn open(call: &Call, after: u64, filter: EventFeedFilter) -> Result<HttpResponse, Problem> {
     let fleets = call.api.scheduler.watch();
-    // Report an expired revision as 410 before the response starts and the status is fixed.
+    // Check now whether the start revision has expired, because status 410 can be sent only before
+    // the streamed response begins.
     feed::revisions(&fleets.borrow(), after, 1, &filter)?;
-    // One tenant gets at most an eighth of the streams.
+    // One tenant may use at most an eighth of this process's limit on concurrent event streams.
     let share = call.api.limits.streams.div_ceil(8);
     let limits = &call.api.shared.limits;
     let slot = call.caller.endpoint.map(|own| limits.take(own, Slot::EventStream, 1, share));
@@ -105,7 +106,8 @@ impl Leaderless {
 struct Follower {
     caller: Caller,
     fleets: Fleets,
-    /// `None` for a `consistency=stale` stream, which stays open without a leader.
+    /// Used to check whether the cell has a leader. `None` for a `consistency=stale` stream, which
+    /// stays open without a leader.
     scheduler: Option<Scheduler>,
     leaderless: Leaderless,
     filter: EventFeedFilter,
@@ -135,8 +137,8 @@ impl Follower {
             if !self.send_revisions(&fleet).await? {
                 return Ok(());
             }
-            // Check for a due heartbeat on every iteration: on a busy cell the fleet changes
-            // constantly, even if no event matches the filter.
+            // Check on every iteration whether a heartbeat is due. On a busy cell the wait for a
+            // fleet change never times out, even if no event matches the client's filter.
             if self.sent_at.elapsed() >= self.heartbeat {
                 self.send_heartbeat(&fleet).await?;
             }
@@ -184,8 +186,8 @@ impl Follower {
         }
     }
 
-    /// Sends the last examined revision, so that a resuming client skips the events that its filter
-    /// excluded.
+    /// Sends a heartbeat event whose ID is the last examined revision, so that a client that
+    /// reconnects resumes after the events that its filter excluded.
     async fn send_heartbeat(&mut self, fleet: &Fleet) -> Result<(), StreamAbort> {
         let at = revision(fleet, self.after).0;
         self.send(format!("id: {at}\nevent: heartbeat\ndata: {{\"revision\":\"{at}\"}}\n\n")).await

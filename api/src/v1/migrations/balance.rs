@@ -82,7 +82,8 @@ async fn apply(call: Call) -> Result<HttpResponse, Problem> {
     {
         match write.submit(&call.api, EndpointId::SYSTEM, &step(position), one.command()).await {
             Ok(accepted) => proposal_view.begun = started_numbers(&accepted),
-            // The error concerns the whole cell, not this proposal.
+            // A status of 429 or above reports a problem of the whole cell, not of this proposed
+            // migration, so fail the request.
             Err(problem) if problem.kind.status() >= ProblemKind::TooMany.status() => {
                 return Err(problem);
             }

@@ -102,8 +102,8 @@ async fn change(
     let (write, fleet) = (WriteRequest::read(call), reading(call).await?.fleet);
     let cluster = lookup::cluster(&fleet, call.path("cluster"))?.id;
     let command = command(&fleet, cluster)?;
-    // Acquire the permit before submitting: a client assumes that a throttled request changed
-    // nothing.
+    // Acquire the permit for computing the drain's status before submitting the drain command,
+    // because a client that is refused a permit assumes that its request changed nothing.
     let _permit = call.api.query_permit().await?;
     write.submit(&call.api, EndpointId::SYSTEM, "drain cluster", command).await?;
     left(call, newest(&call.api), cluster).await

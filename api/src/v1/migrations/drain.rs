@@ -103,8 +103,8 @@ async fn begin(
 ) -> Result<HttpResponse, Problem> {
     let write = WriteRequest::read(call);
     let host = lookup::host(&reading(call).await?.fleet, call.path("host"))?.id;
-    // Acquire the permit before submitting: a client assumes that a throttled request changed
-    // nothing.
+    // Acquire the permit for computing the drain's status before submitting the drain command,
+    // because a client that is refused a permit assumes that its request changed nothing.
     let _permit = call.api.query_permit().await?;
     write.submit(&call.api, EndpointId::SYSTEM, "empty host", command(host)).await?;
     drain_status_response(call, newest(&call.api), host).await

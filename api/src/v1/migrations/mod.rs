@@ -1,7 +1,8 @@
 //! Migration operations: start, cancel, get, list and wait. `drain` uses migrations to empty a
 //! host, and `balance` uses them to even out load.
 //!
-//! `berth_scheduler_core::mobility` chooses the target host, and apply validates the move.
+//! `berth_scheduler_core::mobility` chooses the target host, and the fleet validates the move when
+//! it applies the command.
 
 pub mod balance;
 pub mod cluster_drain;
@@ -251,7 +252,7 @@ fn latest_of(fleet: &Fleet, id: ContainerId) -> Option<u64> {
     newest_first(fleet).find(|one| one.container == id).map(|one| one.number.count)
 }
 
-/// Iterates over the open migrations, then the ended migrations, most recently ended first.
+/// Iterates over the migrations in progress, then the ended migrations, most recently ended first.
 fn newest_first(fleet: &Fleet) -> impl Iterator<Item = &Migration> {
     fleet.migrations().chain(fleet.ended_migrations().rev())
 }

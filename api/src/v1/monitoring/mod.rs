@@ -120,7 +120,8 @@ pub fn revocation(holder: &CertificateSubject, one: &Revocation) -> Option<Monit
 
 async fn list_targets(call: Call) -> Result<HttpResponse, Problem> {
     let fleet = newest(&call.api);
-    // An empty list would make Prometheus forget its targets.
+    // Fail if this replica has no state yet, because an empty target list would make Prometheus
+    // drop its existing targets.
     if fleet.cell().is_none() {
         return Err(Problem::new(ProblemKind::NoLeader, "this replica has no state yet"));
     }

@@ -35,9 +35,10 @@ pub fn all(fleet: &Fleet) -> Vec<TargetGroupView> {
     groups(&show::cell_name(fleet), schedulers.chain(nodes).collect())
 }
 
-/// Builds one Prometheus target group per process. A loopback address that several machines use is
-/// replaced by each machine's own IP. Prometheus then reports those targets as down, instead of
-/// scraping its own loopback and attributing the metrics to every machine.
+/// Builds one Prometheus target group per process. If several processes serve metrics on the same
+/// loopback address and port, each target gets its own machine's IP instead. Prometheus then
+/// reports those targets as down; otherwise it would scrape its own loopback address and attribute
+/// the metrics to every machine.
 fn groups(cell: &str, processes: Vec<Process>) -> Vec<TargetGroupView> {
     let mut users: BTreeMap<SocketAddr, u32> = BTreeMap::new();
     for process in &processes {

@@ -1,4 +1,4 @@
-//! Finds the problems that need attention.
+//! Finds the problems that the overview lists as needing an operator's or tenant's attention.
 
 use crate::v1::show;
 use berth_model::availability::{Finding, Incident};
@@ -9,11 +9,11 @@ use berth_scheduler_core::fleet::Downtime;
 use std::sync::Arc;
 
 const ITEMS_PER_KIND_MAX: usize = 10;
-/// Fraction of a quota at which its usage is reported.
+/// Fraction of an endpoint's quota at which the overview warns that the quota is nearly used up.
 const QUOTA_WARNING_RATIO: f64 = 0.9;
 
-/// Returns the cell's problems, capped per kind, and the number omitted. `replicas` is `None`
-/// without a leader.
+/// Returns the cell's problems for the overview, with at most `ITEMS_PER_KIND_MAX` per category,
+/// and the number of problems omitted. `replicas` is `None` while the cell has no leader.
 pub fn of_cell(
     fleet: &Fleet,
     replicas: Option<&ReplicasView>,
@@ -131,7 +131,7 @@ fn hosts(fleet: &Fleet) -> Vec<AttentionView> {
         .collect()
 }
 
-/// Lists the container VMs that are down, except VMs whose host is still only suspect.
+/// Lists the container VMs that are down. Omits VMs whose host is only suspected of having failed.
 fn down_vms(fleet: &Fleet, owner: EndpointId) -> Vec<AttentionView> {
     let report = |(vm, reason): (&ContainerVm, Downtime)| {
         let (critical, summary) = describe_downtime(fleet, vm, reason)?;
@@ -141,7 +141,8 @@ fn down_vms(fleet: &Fleet, owner: EndpointId) -> Vec<AttentionView> {
     fleet.down_vms(owner).into_iter().filter_map(report).collect()
 }
 
-/// Returns whether the downtime is critical, and a summary.
+/// Returns whether a container VM's downtime is a critical problem, and a one-line summary for the
+/// overview.
 fn describe_downtime(fleet: &Fleet, vm: &ContainerVm, reason: Downtime) -> Option<(bool, String)> {
     if let VmState::Pending { refused: Some(why) } | VmState::Waiting { refused: Some(why), .. } =
         &vm.state

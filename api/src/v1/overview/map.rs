@@ -1,4 +1,4 @@
-//! One host of a cluster's map.
+//! Builds one host's entry, with its container VMs, in the overview's map of a cluster.
 
 use crate::v1::page::natural_order;
 use crate::v1::show;

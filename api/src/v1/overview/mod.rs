@@ -1,4 +1,5 @@
-//! Summaries for the console and `berth status`: the caller, the cell's health, and a cluster's map.
+//! Summaries for the web console and `berth status`: the caller's identity, the cell's health, and
+//! a cluster's map of hosts and their VMs.
 
 mod attention;
 mod map;

@@ -14,7 +14,8 @@ pub enum ValidationError {
     Schema { at: String, what: String },
 }
 
-/// The notation of the integers in a valid body.
+/// How the integers in a valid request body are written: as plain digits, or with a fraction or
+/// exponent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Numbers {
     Plain,

@@ -57,7 +57,7 @@ pub struct Node {
     pub items: Option<Box<Node>>,
     pub min_items: Option<usize>,
     pub max_items: Option<usize>,
-    /// Sorted by name.
+    /// The object's declared properties, sorted by name.
     pub properties: Vec<Property>,
     pub others: Others,
     pub names: Option<Box<Node>>,
@@ -233,7 +233,8 @@ impl Compiler<'_> {
             node.one_of = names;
             return Ok(());
         }
-        // An enum of documented unit variants becomes a list of allowed strings.
+        // A Rust enum whose unit variants have doc comments is generated as a `oneOf` of string
+        // constants. Compile it into one list of allowed strings.
         let text = |one: &Value| match one["const"].as_str() {
             Some(word) => Some(vec![word.to_owned()]),
             None => texts(&one["enum"]).ok(),

@@ -16,7 +16,8 @@ pub(super) enum JsonPathSegment {
     Item(usize),
 }
 
-/// The violation and its path. Filled in while the walk unwinds, so a valid body incurs no cost.
+/// The first schema violation in a request body, and its JSON path. The path is built while the
+/// error propagates out of the nested values, so a valid body costs nothing.
 #[derive(Default)]
 pub(super) struct ValidationState {
     pub what: RefCell<Option<String>>,
@@ -49,7 +50,8 @@ impl<'de> DeserializeSeed<'de> for Seed<'_> {
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
         match &self.node.variants {
-            // The tag may be the last field, so buffer the whole object before validating it.
+            // Buffer the whole object before validating it, because the tag field that selects the
+            // enum variant may come last.
             Some(variants) => {
                 let Distinct(value) = Distinct::deserialize(deserializer)?;
                 self.variant(variants, &value).map_err(D::Error::custom)
@@ -111,8 +113,8 @@ impl Seed<'_> {
             return Err(self.state.violation(format!("expected one of {}", words.join(", "))));
         }
         let (min, max) = (node.min_length.unwrap_or(0), node.max_length.unwrap_or(usize::MAX));
-        // A character takes 1 to 4 bytes, so the byte length often makes counting characters
-        // unnecessary.
+        // Count characters only if the byte length leaves the length limits in doubt. A UTF-8
+        // character takes 1 to 4 bytes.
         if text.len() > max || text.len() < min.saturating_mul(4) {
             let length = text.chars().count();
             if length < min || length > max {
@@ -281,7 +283,7 @@ impl Seed<'_> {
 }
 
 enum Key<'a> {
-    /// Index into the schema's `properties`.
+    /// An object key that the schema declares, as an index into the schema's `properties`.
     Known(usize),
     Other(String, Option<&'a Node>),
 }

@@ -20,7 +20,8 @@ pub fn container_vm(fleet: &Fleet, vm: &ContainerVm) -> ContainerVmView {
     }
     let attachments = vm.spec.network.attachments();
     let nics = attachments.into_iter().flat_map(|attached| &attached.nics);
-    // The DHCP server of a container network may not have assigned an address yet.
+    // Skip NICs without an IP address: on an external network, the DHCP server may not have
+    // assigned an address yet.
     let addresses = nics.map(|nic| nic.address).filter(|address| !address.is_unspecified());
     let ha_policy = HaPolicy::of(&vm.spec);
     ContainerVmView {
@@ -51,8 +52,8 @@ pub fn container_vm(fleet: &Fleet, vm: &ContainerVm) -> ContainerVmView {
     }
 }
 
-/// Formats the published ports, each at its host address or at the VM's own address on a container
-/// network.
+/// Formats a container VM's published ports. Each is shown with its host IP address, or with the
+/// VM's own address if the VM is on an external network.
 fn ports(fleet: &Fleet, attached: &Attachments) -> Vec<String> {
     if attached.ports.is_empty() {
         return Vec::new();

@@ -69,8 +69,9 @@ pub(super) fn evidence(fleet: &Fleet, incident: &Incident) -> Vec<EvidenceView> 
             says: connectivity.map(str::to_owned),
         }
     };
-    // A closed incident shows only the lease readings that support its final diagnosis, and
-    // unreadable leases. The other readings were taken before or after that diagnosis.
+    // For a closed incident, show only the readings of the host's lease that support the final
+    // diagnosis, or that found the lease unreadable. The other readings date from before or after
+    // the period of that diagnosis.
     let is_relevant = |seen: &&Evidence| {
         let is_unreadable = matches!(seen.lease, LeaseStatus::Missing | LeaseStatus::Stale);
         incident.ended.is_none() || is_unreadable || seen.supports(incident.finding)
@@ -97,8 +98,9 @@ pub fn why_down(fleet: &Fleet, incident: &Incident, vm: &ContainerVm) -> String 
     }
 }
 
-/// Explains why a VM has not failed over. A reason specific to the VM takes priority, because
-/// enabling failover or resetting the HA circuit breaker would not help that VM.
+/// Explains why a VM has not failed over. A reason specific to the VM takes priority over
+/// cluster-wide reasons, because enabling failover or resetting the HA circuit breaker would not
+/// help that VM.
 fn why_left(fleet: &Fleet, incident: &Incident, vm: &ContainerVm) -> String {
     if let Err(obstacle) = fleet.rescue(incident, vm) {
         return obstacle.to_string();

@@ -98,7 +98,8 @@ fn leaving(fleet: &Fleet, id: ContainerId, status: &Leaving) -> LeavingView {
     }
 }
 
-/// Returns true if the cause of the rejection clears without intervention.
+/// Returns true if the reason that a migration was rejected will go away without an operator's
+/// action, for example because the VM is still starting.
 fn is_transient(rejection: &Rejection) -> bool {
     let Rejection::Immovable { why, .. } = rejection else { return false };
     match **why {

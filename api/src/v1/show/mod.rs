@@ -84,7 +84,8 @@ pub fn explanation(fleet: &Fleet, explanation: &Explanation) -> ExplanationView 
     }
 }
 
-/// Formats a refusal, replacing the datastore id with its name.
+/// Formats the reason for a refused placement, replacing any datastore id with the datastore's
+/// name.
 fn reason(fleet: &Fleet, refusal: &PlacementRefusal) -> String {
     match refusal {
         PlacementRefusal::DatastoreUnreachable { datastore } => {

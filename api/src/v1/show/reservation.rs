@@ -8,7 +8,8 @@ use berth_model::{Bytes, Demand, Explanation, NumaNodes, Placement, Reservation,
 use berth_scheduler::{Fleet, PlacedItem};
 
 pub fn demand(fleet: &Fleet, demand: &Demand) -> DemandView {
-    // Disks without a size are existing volumes, which need no placement.
+    // Omit the demand's disks of size zero: they represent existing volumes, for which no space is
+    // allocated.
     let disks = demand.disks.iter().filter(|disk| disk.size > Bytes::ZERO);
     let disks = disks.map(|disk| DiskRequest {
         name: disk.name.clone(),

@@ -72,8 +72,8 @@ pub fn condition(fleet: &Fleet, host: &Host) -> (&'static str, Option<Timestamp>
         }
         (_, Some(found)) => (found.finding.name(), Some(found.found_at)),
         (HostState::Connected { since }, None) => ("connected", Some(*since)),
-        // The host has no incident, because it became unresponsive before all replicas supported
-        // incidents.
+        // An unresponsive host has no incident only if it stopped responding before all replicas
+        // were upgraded to support incidents. Show such a host as suspect.
         (HostState::Silent { since }, None) => (Finding::Suspect.name(), Some(*since)),
     }
 }
@@ -84,8 +84,8 @@ pub fn is_drained(fleet: &Fleet, host: &Host) -> bool {
     host.maintenance && fleet.load_of_host(host).placed == 0
 }
 
-/// Returns the view of a datastore. The caller passes `problems` because a single scan of the hosts
-/// finds them for all datastores.
+/// Returns the view of a datastore. The caller computes `problems` once for all datastores, because
+/// that requires a scan of all hosts.
 pub fn datastore(
     fleet: &Fleet,
     datastore: &Datastore,

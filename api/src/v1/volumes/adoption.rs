@@ -21,7 +21,7 @@ use berth_scheduler::Fleet;
 use berth_wire::codec;
 use serde::de::DeserializeOwned;
 
-/// Maximum size of a node's response for one folder, in bytes.
+/// Maximum size in bytes of a node's list of the volumes in one datastore folder.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 pub async fn adopt(call: Call) -> Result<HttpResponse, Problem> {
@@ -34,8 +34,8 @@ pub async fn adopt(call: Call) -> Result<HttpResponse, Problem> {
     let api = &call.api;
     let mut found = search(api, fleet, &store.place).await?;
     let step = |volume: &Volume| format!("adopt {}", volume.id);
-    // Keep the volumes that an earlier attempt of this request adopted: adopting them again is a
-    // no-op.
+    // Drop the volumes that the cell already knows, unless an earlier attempt of this request
+    // adopted them. Those volumes belong in the response, and adopting them again has no effect.
     found
         .retain(|volume| fleet.volume(volume.id).is_none() || write.has_done(fleet, &step(volume)));
     if let Some(name_or_id) = &name_or_id {
@@ -44,7 +44,8 @@ pub async fn adopt(call: Call) -> Result<HttpResponse, Problem> {
     let mut adopted = Vec::new();
     for volume in found {
         let (id, name, step_name) = (volume.id, volume.name.clone(), step(&volume));
-        // Use the newest fleet: a volume adopted earlier in this loop may have taken the name.
+        // Check for name conflicts against the newest fleet state, because a volume adopted earlier
+        // in this loop may have the same name.
         let new = record(&newest(api), endpoint.id, &label, volume);
         let create = CommandBody::CreateVolume(Box::new(new));
         write.submit(api, endpoint.id, &step_name, create).await.map_err(|problem| Problem {
@@ -84,8 +85,8 @@ fn select_by_name(mut found: Vec<Volume>, name_or_id: &str) -> Result<Vec<Volume
     }
 }
 
-/// Builds this cell's record of a found volume. The volume is never anonymous, because the
-/// container that would remove it does not exist here.
+/// Builds this cell's record of a volume that was found on a datastore. The volume is never marked
+/// anonymous, because the container whose removal would delete it does not exist in this cell.
 fn record(fleet: &Fleet, owner: EndpointId, label: &str, found: Volume) -> NewVolume {
     let other = fleet.volume_named(owner, &found.name).filter(|other| other.id != found.id);
     NewVolume {
@@ -102,8 +103,8 @@ fn record(fleet: &Fleet, owner: EndpointId, label: &str, found: Volume) -> NewVo
     }
 }
 
-/// Returns all volumes in a store's folder, with their locations rewritten to this cell's datastore
-/// ids.
+/// Returns all volumes that nodes find in a volume store's folder, with the datastore ids in their
+/// records replaced by this cell's ids.
 async fn search(api: &Api, fleet: &Fleet, place: &StorePlace) -> Result<Vec<Volume>, Problem> {
     let (datastores, folder): (Vec<&Datastore>, _) = match place {
         StorePlace::Datastore { datastore, folder } => {

@@ -89,8 +89,9 @@ async fn begin(call: Call) -> Result<HttpResponse, Problem> {
         let detail = "to: must differ from the datastore that is being drained";
         return Err(Problem::new(ProblemKind::Contradiction, detail).at("to"));
     }
-    // Search for unknown volumes before changing anything: if no host can search the datastore, the
-    // drain cannot report which objects stay.
+    // Before changing anything, search the datastore for volumes that the cell has no record of. If
+    // no host can run that search, the drain fails, because it could not report which objects stay
+    // on the datastore.
     let unknown = unknown(api, fleet, datastore).await?;
     let set_maintenance =
         CommandBody::SetDatastoreMaintenance { datastore: from, maintenance: true };
@@ -110,7 +111,8 @@ async fn begin(call: Call) -> Result<HttpResponse, Problem> {
         let start = CommandBody::StartVolumeJob { id, work: Box::new(VolumeWork::Move { to }) };
         match write.submit(api, volume.endpoint(), &step, start).await {
             Ok(_) => {}
-            // The error concerns the whole cell, so the next volume would fail too.
+            // A status of 429 or above reports a problem of the whole cell, so moving the remaining
+            // volumes would fail too.
             Err(problem) if problem.kind.status() >= ProblemKind::TooMany.status() => {
                 return Err(problem);
             }
@@ -122,7 +124,8 @@ async fn begin(call: Call) -> Result<HttpResponse, Problem> {
     Ok(HttpResponse::Ok().json(left(&newest(api), from, &refused, unknown)))
 }
 
-/// Returns the volumes on `from` that are neither being moved nor being removed.
+/// Returns the volumes on datastore `from` that the drain still has to move: all except volumes
+/// that are already being moved or removed.
 fn to_move(fleet: &Fleet, from: DatastoreId) -> Vec<VolumeId> {
     let here = fleet.volumes().filter(|volume| volume.datastore() == Some(from));
     let candidates = here.filter(|volume| {
@@ -152,8 +155,9 @@ fn destination(
     movable(fleet, volume, to).map(|()| to.id)
 }
 
-/// Picks the emptiest datastore of `from`'s class that has `needed` bytes free and that all hosts
-/// of `from` reach.
+/// Picks a destination for a volume on the drained datastore `from`: the datastore with the most
+/// free space that has the same storage class as `from`, has `needed` bytes free, and is reachable
+/// from all hosts that reach `from`.
 fn with_most_free_space<'a>(
     fleet: &'a Fleet,
     from: &Datastore,
@@ -176,8 +180,8 @@ fn with_most_free_space<'a>(
     })
 }
 
-/// Returns the reason if snapshots block the move: snapshots can move only while no container has
-/// the disk open.
+/// Returns a message if the volume's snapshots prevent its move to another datastore: snapshots can
+/// be moved only while no container has the disk open.
 fn snapshot_blocker(fleet: &Fleet, volume: &Volume) -> Option<String> {
     let holder = fleet.direct_users(volume.id).find(|vm| vm.state.holds_volumes())?;
     let names: Vec<&str> = volume.snapshots.iter().map(|one| one.name.as_str()).collect();
@@ -237,7 +241,8 @@ fn drain_state(
     let is_here = volume.datastore() == Some(datastore);
     match volume.work() {
         Some(VolumeWork::Move { to }) if is_here => return Some((Some(*to), None)),
-        // The volume has moved, and its old files are being deleted.
+        // The volume has moved to another datastore, and its old files on the drained datastore are
+        // being deleted.
         Some(VolumeWork::Clear { datastore: old, end: _ }) if *old == datastore => {
             return Some((volume.datastore(), None));
         }
@@ -250,8 +255,8 @@ fn drain_state(
     is_here.then(|| (None, failed.or_else(|| snapshot_blocker(fleet, volume))))
 }
 
-/// Finds the volumes on the datastore that the cell has no record of. Searches the folders of all
-/// stores and volumes.
+/// Finds the volumes on the datastore that the cell has no record of. Searches every folder that a
+/// volume store or a known volume uses on that datastore.
 async fn unknown(api: &Api, fleet: &Fleet, datastore: &Datastore) -> Result<Vec<String>, Problem> {
     let mut unknown = Vec::new();
     for folder in folders(fleet, datastore) {
@@ -259,7 +264,8 @@ async fn unknown(api: &Api, fleet: &Fleet, datastore: &Datastore) -> Result<Vec<
             let detail = format!("cannot search datastore {}: {reason}", datastore.name);
             Problem::new(ProblemKind::Conflict, detail)
         })?;
-        // Volumes may have been created during the search.
+        // Compare with the newest fleet state, so that a volume created during the search is not
+        // reported as unknown.
         let newest = newest(api);
         let is_known = |volume: &Volume| {
             let mut places = newest.volume(volume.id).into_iter().flat_map(Volume::charges);

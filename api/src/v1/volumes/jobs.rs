@@ -33,7 +33,8 @@ use berth_scheduler::Fleet;
 const ENDPOINT: Parameter =
     Parameter::path("endpoint", bounds::NAME, "Name or id of an endpoint.", "default");
 
-/// Step names, which distinguish the commands of one request for idempotency.
+/// Names of the steps of a request. The step name goes into each command's idempotency key, so that
+/// the commands of one request get distinct keys.
 const START: &str = "start volume job";
 const CANCEL: &str = "cancel volume job";
 
@@ -109,8 +110,8 @@ async fn start(call: Call) -> Result<HttpResponse, Problem> {
     if let VolumeJobRequest::DropBackup { backup, .. } = &request
         && !is_manual_backup(backup)
     {
-        // Only cell operators may drop scheduled backups, so that those backups survive the theft
-        // of a tenant's token.
+        // Only cell operators may delete scheduled backups, so that an attacker with a tenant's
+        // token cannot destroy them.
         call.caller.may(RequiredAccess::Cell(Access::Operator))?;
     }
     let is_unnamed = matches!(
@@ -127,8 +128,9 @@ async fn start(call: Call) -> Result<HttpResponse, Problem> {
         check_feasible(fleet, volume, &work)
             .map_err(|reason| Problem::new(ProblemKind::Conflict, reason))?;
     }
-    // A generated name contains the current time, so a retry must not submit again: the command
-    // would differ.
+    // Do not resubmit on a retry if the snapshot's or backup's name was generated. That name
+    // contains the current time, so the command would differ from the first attempt's and be
+    // rejected for reusing the idempotency key.
     if !(has_started && is_unnamed) {
         let start = CommandBody::StartVolumeJob { id, work: Box::new(work) };
         write.submit(&call.api, owner, START, start).await?;
@@ -170,8 +172,9 @@ async fn cancel(call: Call) -> Result<HttpResponse, Problem> {
             // datastore drain.
             call.caller.may(RequiredAccess::Cell(Access::Operator))?;
         }
-        // Cancel the cleanup after a move as `SYSTEM`. The fleet does not let an endpoint cancel a
-        // cleanup job, because it assumes that the endpoint meant to cancel the move.
+        // Submit the cancellation of a move's cleanup job as `SYSTEM`. The fleet rejects that
+        // cancellation from a tenant's endpoint, on the assumption that it was meant for the move,
+        // which has since finished.
         let by = if clears { EndpointId::SYSTEM } else { owner };
         let report = Box::new(JobReport { state: JobState::Cancelled, snapshots: None });
         let cancel_job = CommandBody::TellVolumeJob { id, since: job.since, report };
@@ -229,11 +232,13 @@ fn check_feasible(fleet: &Fleet, volume: &Volume, work: &VolumeWork) -> Result<(
     }
 }
 
-/// Checks that the volume can move to `to`. One host must reach both datastores, and it must be the
-/// writer's host if there is a writer. Afterwards, each container VM of the volume must still have
-/// a host that reaches all of its disks.
+/// Checks that the volume can move to datastore `to`. Some host must reach both the current
+/// datastore and `to`; if a container VM is writing to the volume, that VM's host must. After the
+/// move, each container VM that mounts the volume must still have a host that reaches all of the
+/// VM's disks.
 pub fn movable(fleet: &Fleet, volume: &Volume, to: &Datastore) -> Result<(), String> {
-    // The fleet itself refuses to move an NFS volume.
+    // An NFS volume has no datastore. Pass it here, because the fleet rejects its move when
+    // applying the command.
     let Some(from) = volume.datastore().and_then(|id| fleet.datastore(id)) else { return Ok(()) };
     if from.hosts.is_disjoint(&to.hosts) {
         return Err(format!(

@@ -151,7 +151,8 @@ pub const OPERATIONS: &[Operation] = &[
         verb: HttpMethod::Delete,
         path: "/v1/volumes/{volume}",
         id: "forgetVolume",
-        // Cell operators only: a forgotten volume's disk stops counting against any quota.
+        // Only cell operators may forget a volume, because its disk then remains on the datastore
+        // without counting against any quota.
         needs: RequiredAccess::Cell(Access::Operator),
         tag: "volumes",
         summary: "Forget a volume that no container mounts. Its files are kept and can be adopted.",
@@ -204,7 +205,8 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
     let volume = lookup::volume(&call.caller, fleet, call.path("volume"))?;
-    // The view lists the container VMs that mount the volume, so the ETag is the fleet's revision.
+    // Use the whole fleet's revision as the ETag, because the response lists the container VMs that
+    // mount the volume, which change independently of the volume's record.
     let etag = revision(fleet, fleet.index());
     Ok(read_response(&call, &reading, &etag.0, &show::volume(fleet, volume)))
 }
@@ -228,8 +230,9 @@ async fn patch(call: Call) -> Result<HttpResponse, Problem> {
             return Err(Problem::new(ProblemKind::Contradiction, detail));
         }
         (None, Some(labels)) => ("label volume", CommandBody::LabelVolume { id, labels }),
-        // The schema already requires exactly one of `size_bytes` and `labels`. With both fields,
-        // one change could succeed and the other fail.
+        // Unreachable in practice: the schema requires exactly one of `size_bytes` and `labels`.
+        // Both together are not allowed, because they need two commands, and one could succeed
+        // while the other fails.
         (Some(_), Some(_)) | (None, None) => {
             let detail = "specify exactly one of size_bytes and labels";
             return Err(Problem::new(ProblemKind::Contradiction, detail));

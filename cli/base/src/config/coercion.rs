@@ -66,7 +66,8 @@ fn leaves(value: &mut Value, key: String) -> Vec<(String, &mut Value)> {
     found
 }
 
-/// Returns the types to which the `config` crate would convert this value lossily.
+/// Returns the target types for which the `config` crate would accept this value with a lossy
+/// conversion, such as `1.4` to an integer.
 fn lossy_types(kind: &ValueKind) -> &'static [&'static str] {
     const BOOLEAN_WORDS: [&str; 6] = ["true", "on", "yes", "false", "off", "no"];
     match kind {

@@ -105,14 +105,16 @@ pub trait Configuration: DeserializeOwned {
 
 /// Reads a configuration from file, environment and `overrides`, and validates it.
 pub fn load<C: Configuration>(file: &Path, overrides: &[String]) -> Result<C, ConfigError> {
-    // `std::env::vars` would panic on any unrelated variable that is not UTF-8.
+    // Use `vars_os`, because `std::env::vars` panics if any environment variable, even an unrelated
+    // one, is not UTF-8.
     let environment = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect();
     load_from::<C>(file, environment, overrides)
 }
 
-/// Parses and validates `text` as the future content of `file`, without environment or overrides.
+/// Parses and validates `text`, a configuration that is about to be written to `file`. Environment
+/// variables and overrides are not applied.
 pub fn parse<C: Configuration>(file: &Path, text: &str) -> Result<C, ConfigError> {
     read_from(file, config::File::from_str(text, config::FileFormat::Toml), HashMap::new(), &[])
 }

@@ -34,7 +34,8 @@ fn all(host: &str) -> Result<Vec<IpAddr>, String> {
     if let Ok(ip) = host.parse() {
         return Ok(vec![ip]);
     }
-    // The resolver would read `10.1` as 10.0.0.1.
+    // Reject a name whose last label does not start with a letter, because the system resolver
+    // would read a mistyped address such as `10.1` as 10.0.0.1.
     let last = host.trim_end_matches('.').rsplit('.').next().unwrap_or_default();
     if !last.starts_with(|first: char| first.is_ascii_alphabetic()) || host.contains([':', '/']) {
         return Err(format!("`{host}` is neither an address nor a host name"));
@@ -60,8 +61,8 @@ pub(super) fn resolve(role: Role, root: &mut Value) -> Result<(), String> {
     };
     for key in keys {
         let Some(value) = find(root, key) else { continue };
-        // A node learns all schedulers from any one of them, so an unresolvable scheduler must not
-        // prevent its start.
+        // A node learns the addresses of all schedulers from any one scheduler, so one unresolvable
+        // name in `schedulers` must not prevent the node from starting.
         replace(value, *key == "schedulers").map_err(|reason| format!("{key}: {reason}"))?;
     }
     if let Some(Value { kind: ValueKind::Array(items), .. }) = find(root, "closed") {

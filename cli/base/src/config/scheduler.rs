@@ -17,7 +17,7 @@ use std::time::Duration;
 pub struct SchedulerConfig {
     /// The number of this replica. If `raft.peers` is set, it must contain this number.
     pub replica: u64,
-    /// The directory of the log and the snapshots. It must not be used for anything else.
+    /// The directory of the Raft log and its snapshots. It must not be used for anything else.
     pub data: PathBuf,
     pub tls: TlsSection,
     pub raft: RaftSection,
@@ -32,13 +32,15 @@ pub struct SchedulerConfig {
     /// Periodic backups, which the replicas take turns to write. Disabled without this section.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupSection>,
-    /// The command that powers off each host, as a program and its arguments, by host name.
+    /// Power fencing commands, keyed by host name. Each is a program and its arguments, and powers
+    /// that host off.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub fence: BTreeMap<String, Vec<String>>,
-    /// Lets machines join through this scheduler.
+    /// Lets new machines join the cell through this scheduler, which then signs their certificates.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub join: Option<JoinSection>,
-    /// The schedulers at which a scheduler without the CA renews its certificate.
+    /// Where this scheduler renews its own certificate if it does not hold the CA's key: the APIs
+    /// of other schedulers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub renewal: Option<RenewalSection>,
     /// The clusters that are created with the cell. Ignored once the cell exists.
@@ -49,12 +51,12 @@ pub struct SchedulerConfig {
 #[serde(deny_unknown_fields)]
 pub struct RaftSection {
     pub listen: SocketAddr,
-    /// The initial replicas, including this one: each number with the address of its Raft listener.
-    /// Empty on a replica that joins a running cell.
+    /// The cell's initial replicas, including this one: maps each replica number to the address of
+    /// that replica's Raft listener. Empty on a replica that joins a running cell.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub peers: BTreeMap<String, SocketAddr>,
-    /// The minimum free space in `data`. Below it, new objects are rejected until space is
-    /// available. 0 disables the check.
+    /// The minimum free space in the `data` directory. While less is free, the cell rejects
+    /// requests that create objects. 0 disables the check.
     #[serde(default = "low_water_bytes")]
     pub low_water_bytes: u64,
     /// The rate limit for sending a snapshot to another replica. At least 65,536.
@@ -132,8 +134,8 @@ pub struct PlanningSection {
     /// The number of threads that plan container VMs on the leader, 1 to 64. Every replica also
     /// runs this many threads for placement requests. More than 1 helps only with idle cores.
     pub planners: usize,
-    /// The maximum number of placement request items in progress on this replica. 1,024 to
-    /// 1,048,576.
+    /// The maximum number of placement items that this replica handles at once, counting each item
+    /// of a batch or gang. 1,024 to 1,048,576.
     pub queue_items: usize,
     /// The maximum lifetime of a reservation, 1,000 to 31,622,400,000 ms. If unset, a reservation
     /// may last until it is released.
@@ -273,7 +275,8 @@ pub struct JoinSection {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RenewalSection {
-    /// API URLs, as `https://host:port`.
+    /// API URLs of the schedulers that can renew this scheduler's certificate, as
+    /// `https://host:port`.
     pub api: Vec<String>,
 }
 
@@ -332,7 +335,8 @@ impl ClusterSection {
             memory_overcommit: Permille(self.memory_overcommit_permille),
             disk_overcommit: Permille(self.disk_overcommit_permille),
             cpu_model: self.cpu_model.clone(),
-            // Reserves, admission control and preemption are set through `/v1/policies`.
+            // The configuration file does not cover reserves, admission control and preemption.
+            // They start at their defaults and are set through `/v1/policies`.
             ..ClusterPolicy::default()
         }
     }

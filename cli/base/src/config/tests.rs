@@ -46,7 +46,8 @@ fn examples_are_valid_and_use_only_local_addresses() {
     }
 }
 
-/// The examples document the keys, so no key may be missing from them.
+/// The example configuration files serve as the reference documentation, so they must contain every
+/// key.
 #[test]
 fn every_key_appears_in_example_file() {
     fn keys(prefix: &str, value: &toml::Value, found: &mut std::collections::BTreeSet<String>) {

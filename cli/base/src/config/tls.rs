@@ -9,7 +9,8 @@ use std::path::PathBuf;
 pub struct TlsSection {
     /// The cell's CA certificate.
     pub ca: PathBuf,
-    /// This process's certificate. Its `berth://` name contains the role and id.
+    /// This process's certificate. The `berth://` URI in the certificate names the process's role
+    /// and id.
     pub certificate: PathBuf,
     /// The private key of `certificate`.
     pub key: PathBuf,
