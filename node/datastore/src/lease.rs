@@ -40,8 +40,8 @@ pub struct LeaseRecord {
     pub host: HostId,
     /// The kernel boot id of the keeper's host.
     pub boot: String,
-    /// Incremented at each renewal. Each keeper process starts at an arbitrary value, so only
-    /// changes are meaningful.
+    /// Incremented at each renewal of the lease. Each keeper process starts the counter at an
+    /// arbitrary value, so a reader can only check whether it has changed.
     pub counter: u64,
     /// Duration of the lease from the time of the write, in milliseconds.
     pub lease_ms: Millis,
@@ -56,8 +56,8 @@ pub struct LeaseRecord {
 #[repr(align(4096))]
 struct Block([u8; 4096]);
 
-/// Writes a lease durably. Reopens the file each time, so that the write goes to the file that
-/// other hosts find at `path`.
+/// Writes a lease durably. Reopens the file each time, so that even if the file was deleted or
+/// replaced, the write goes to the file that other hosts read at `path`.
 pub fn write(path: &Path, lease: &LeaseRecord) -> io::Result<()> {
     let sealed = envelope::seal(FORMAT, VERSION, &codec::encode(lease));
     let length = u16::try_from(sealed.len()).ok().filter(|n| usize::from(*n) + 2 <= SECTOR);
@@ -70,8 +70,8 @@ pub fn write(path: &Path, lease: &LeaseRecord) -> io::Result<()> {
     file.sync_data()
 }
 
-/// Withdraws a lease by truncating its file, so that witnesses find no lease instead of an expired
-/// lease. Works on a full datastore.
+/// Withdraws a lease by truncating its file, so that the hosts that watch it (witnesses) find no
+/// lease instead of an expired lease. Works on a full datastore.
 pub fn withdraw(path: &Path) -> io::Result<()> {
     match File::options().write(true).truncate(true).open(path) {
         Ok(file) => file.sync_data(),
@@ -103,8 +103,9 @@ fn read_uncached(path: &Path, block: &mut Block) -> io::Result<usize> {
     match direct.and_then(|file| file.read_at(&mut block.0, 0)) {
         Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
             let file = File::open(path)?;
-            // If neither `O_DIRECT` nor `fadvise` works, the file system has no cache or a cache
-            // that all hosts share.
+            // The file system rejects `O_DIRECT`, so drop the cached pages with `fadvise` instead.
+            // Ignore a failure: a file system that supports neither has no cache, or one cache that
+            // all hosts share.
             let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed);
             file.read_at(&mut block.0, 0)
         }
@@ -119,8 +120,8 @@ fn parse(sector: &[u8]) -> Option<LeaseRecord> {
     codec::decode(payload, 2 * SECTOR).ok()
 }
 
-/// Maximum age at which a lease observation counts as current. A read that takes longer counts as
-/// hung.
+/// Maximum age at which the result of reading another host's lease still counts as current. A lease
+/// read that takes longer than this counts as hung.
 pub const FRESH: Millis = 3_000;
 
 #[cfg(test)]
@@ -192,7 +193,8 @@ mod tests {
     }
 }
 
-/// Fuzz tests. Anything with access to a datastore can write these files.
+/// Fuzz tests for the lease file parser. Any machine with access to the datastore can write a lease
+/// file.
 #[cfg(test)]
 mod parsers {
     use super::tests::{lease, sector};

@@ -210,8 +210,8 @@ impl Datastore {
                 let (name, path) = (options.name, options.path);
                 return Err(DatastoreError::OtherName { name, path, found: marker.id.to_string() });
             }
-            // A directory without the marker file is the empty mount point of an unmounted
-            // datastore.
+            // The marker file that identifies the datastore is gone, so the datastore was unmounted
+            // and this is its empty mount point.
             None => {
                 return Err(DatastoreError::Missing { name: options.name, path: options.path });
             }
@@ -224,8 +224,9 @@ impl Datastore {
         let removed = fs::remove_file(&probe);
         let full = match written.and(removed) {
             Ok(()) => false,
-            // A full datastore still serves its existing contents. Placement avoids it because it
-            // reports no free space.
+            // Do not fail the probe if the datastore is full, because its existing files are still
+            // usable. Report zero free space instead, so that the scheduler places nothing new
+            // there.
             Err(error) if is_full(&error) => true,
             Err(source) => return Err(io_error(&options, "write to", source)),
         };
@@ -271,8 +272,8 @@ impl Datastore {
         self.volumes(folder).join(id.to_string())
     }
 
-    /// Returns the directory for files that are being created. Files found there at startup are
-    /// orphans.
+    /// Returns the directory for files that are being created. Any file found there at startup was
+    /// left by an interrupted operation.
     pub fn spool(&self) -> PathBuf {
         self.path.join("spool")
     }
@@ -294,8 +295,9 @@ impl Datastore {
                 Ok(Some(trash_path))
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                // The directory is already gone. If the trash is missing too, the datastore is
-                // unmounted and the outcome is unknown, so fail.
+                // Either the directory was already deleted, or the datastore is unmounted. In the
+                // second case the trash directory is missing too; return an error then, because the
+                // directory may still exist.
                 fs::metadata(self.trash()).map(|_| None)
             }
             Err(error) => Err(error),
@@ -401,7 +403,7 @@ mod tests {
 
     #[test]
     fn read_only_directory_is_reported_as_read_only() {
-        // Not even root can create files in /proc.
+        // Use /proc as the unwritable directory, because not even root can create files there.
         let refused = io_error(
             &options(Path::new("/proc")),
             "write to",

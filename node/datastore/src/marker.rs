@@ -67,7 +67,8 @@ pub(super) fn create_marker(options: &DatastoreOptions) -> Result<Marker, Datast
     }
 }
 
-/// Fuzz tests. Anything with access to a datastore can write these files.
+/// Fuzz tests for the marker file parser. Any machine with access to the datastore can write the
+/// marker file.
 #[cfg(test)]
 mod parsers {
     use super::*;

@@ -19,7 +19,8 @@ pub(super) fn register(
     records: &Path,
 ) -> Result<Datastore, DatastoreError> {
     let record = records.join(&options.name);
-    // Read the marker before the mount table, because the access may trigger an automount.
+    // Read the datastore's marker file before the mount table, because accessing the file may
+    // trigger an automount that the table must include.
     let is_unmarked = matches!(Datastore::find(options), Err(DatastoreError::Unmarked { .. }));
     let (mounts, recorded_mount) = (mounts::here().unwrap_or_default(), recorded(&record));
     let path = options.path.canonicalize().unwrap_or_else(|_| options.path.clone());

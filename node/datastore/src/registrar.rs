@@ -1,11 +1,12 @@
 //! Periodically probes the configured datastores and publishes the reachable ones.
 //!
 //! Guarantees:
-//! - Each datastore is probed on its own thread, so a hung server does not block a survey.
+//! - Each datastore is probed on its own thread, so a hung server does not block the probes of
+//!   other datastores.
 //! - A datastore that is repeatedly slow is reported, so that the scheduler places nothing new
-//!   there. Its existing contents are still served.
-//! - New starts treat a datastore as unreachable if it has not responded for a long time, or for a
-//!   few seconds while the keeper has lost its lease there.
+//!   there. Files already on it stay in use.
+//! - For starting new VMs, a datastore counts as unreachable once a probe has hung for a minute, or
+//!   for a few seconds if the keeper has also lost its lease there.
 
 use super::{Datastore, DatastoreError, DatastoreOptions, mount_point};
 use berth_model::cluster::host::DatastoreFacts;
@@ -62,7 +63,7 @@ pub struct DatastoreCheck {
 /// The part of a node's settings that a [`Registrar`] needs.
 pub struct RegistrarOptions<'a> {
     pub datastores: &'a [DatastoreOptions],
-    /// Directory under which the datastores' mount points are recorded.
+    /// The node's state directory, in which the mount point of each datastore is recorded.
     pub state_directory: &'a Path,
 }
 
@@ -126,7 +127,8 @@ type ProbeResult = (Arc<Datastore>, DatastoreFacts);
 /// The probe state of one configured datastore.
 struct WatchedDatastore {
     options: DatastoreOptions,
-    /// Directory of the mount point records. See [`mount_point`].
+    /// Directory that records where each datastore was last mounted, used to detect an unmounted
+    /// datastore. See [`mount_point`].
     records_directory: Option<PathBuf>,
     /// Result of the last successful probe.
     found: Option<ProbeResult>,
@@ -140,7 +142,8 @@ struct WatchedDatastore {
 /// The error of the last failed probe.
 struct ProbeFailure {
     fault: DatastoreFault,
-    /// The logged error message, used to suppress repeats.
+    /// The error message that was logged, kept so that the same error is not logged again at every
+    /// probe.
     text: String,
 }
 
@@ -237,7 +240,8 @@ impl WatchedDatastore {
                 }
                 self.found = Some(found);
             }
-            // Log each new error once, not every ten seconds.
+            // Log the error only if it differs from the previous probe's, because probes repeat
+            // every ten seconds.
             Err(error) => {
                 let (fault, text) = (error.to_fault(), error.to_string());
                 if self.failure.as_ref().is_none_or(|failure| failure.text != text) {
@@ -282,7 +286,8 @@ fn register_and_probe(
 #[derive(Default)]
 struct SlownessTracker {
     slow: bool,
-    /// Number of consecutive probe rounds whose result disagreed with the current value of `slow`.
+    /// Number of consecutive probes that contradict `slow`: fast probes while it is true, or slow
+    /// probes while it is false.
     contrary_surveys: u32,
 }
 

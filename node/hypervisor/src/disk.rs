@@ -17,8 +17,8 @@ use std::path::Path;
 /// Chunk size in bytes for dirty tracking and for reading disk exports.
 pub const PIECE: u64 = 4 << 20;
 
-/// The QMP command that starts a mirror job. The error for an incomplete mirror copy also names
-/// this command.
+/// The QMP command that starts a job to mirror a disk. If the copy turns out to be incomplete, the
+/// error is a [`MonitorError::Refused`] with this command name.
 pub const MIRROR: &str = "blockdev-mirror";
 
 /// A volume's disk that is open in a process: the VM that mounts it, or a storage daemon. No other
@@ -36,17 +36,17 @@ pub trait OpenDisk: Send + Sync {
     /// Returns the disk's dirty bitmaps by name, each with whether it is still valid.
     async fn marks(&self) -> Result<BTreeMap<String, bool>, MonitorError>;
 
-    /// Exports a point-in-time view of the disk until [`OpenDisk::hide`], and creates the dirty
-    /// bitmap `mark` to track later changes. `base` names a valid bitmap for an incremental export.
-    /// Call `hide` even if this fails.
+    /// Exports a point-in-time view of the disk until [`OpenDisk::hide`], and creates a dirty
+    /// bitmap named `mark` to track later changes. For an incremental export, `base` names the
+    /// valid dirty bitmap that an earlier export created. Call `hide` even if this fails.
     async fn show(
         &self,
         mark: &str,
         base: Option<&str>,
     ) -> Result<Box<dyn DiskExport>, LaunchError>;
 
-    /// Ends the export, and deletes the dirty bitmaps `marks` unless the disk is read-only. A
-    /// missing export or bitmap is ignored.
+    /// Ends the export that [`OpenDisk::show`] started, and deletes the dirty bitmaps named in
+    /// `marks` unless the disk is read-only. A missing export or bitmap is ignored.
     async fn hide(&self, marks: &[String]) -> Result<(), MonitorError>;
 
     /// Mirrors a VM's disk to a new disk at `target`. Returns once the copy is in sync, after which
@@ -58,19 +58,22 @@ pub trait OpenDisk: Send + Sync {
         on_progress: &(dyn Fn(Bytes, Bytes) + Send + Sync),
     ) -> Result<(), LaunchError>;
 
-    /// Pauses the guest, if there is one, so that the mirror can complete. On success, both disks
-    /// contain every write. Fails if they do not, or if there is no mirror.
+    /// Pauses the guest, if there is one, so that the copy started by [`OpenDisk::mirror`] can
+    /// complete. On success, both the original disk and the copy contain every write. Fails if they
+    /// do not, or if the disk is not being mirrored.
     async fn halt(&self) -> Result<(), MonitorError>;
 
-    /// Ends the mirror and resumes the guest. The VM switches to the copy if `with_copy` is set,
-    /// and otherwise keeps the original disk. Does nothing if there is no mirror.
+    /// Stops mirroring the disk and resumes the guest. The VM switches to the copy if `with_copy`
+    /// is set, and otherwise keeps the original disk. Does nothing if the disk is not being
+    /// mirrored.
     ///
-    /// If the copy is incomplete, switching fails with a refusal of [`MIRROR`]. Only the original
-    /// disk is then complete, and a paused guest stays paused until this is called again without
-    /// `with_copy`.
+    /// If the copy is incomplete, switching fails with [`MonitorError::Refused`] for the command
+    /// [`MIRROR`]. Only the original disk is then complete, and a paused guest stays paused until
+    /// this is called again without `with_copy`.
     async fn end_mirror(&self, with_copy: bool) -> Result<(), MonitorError>;
 
-    /// Closes the disk and waits until it is released. A VM's disk stays open.
+    /// Closes the disk and waits until the storage daemon has released the file. If a VM has the
+    /// disk open instead, the disk stays open.
     async fn close(&self);
 }
 
@@ -79,8 +82,9 @@ pub trait OpenDisk: Send + Sync {
 pub trait DiskExport: Send {
     fn size(&self) -> Bytes;
 
-    /// Returns the ranges of chunks that may have changed since the base bitmap was created, in
-    /// ascending order. Returns all chunks if there is no base.
+    /// Returns the ranges of chunks that may have changed since the dirty bitmap `base` of
+    /// [`OpenDisk::show`] was created, in ascending order. Returns all chunks if the export has no
+    /// `base`.
     async fn changed(&mut self) -> io::Result<Vec<Range<u64>>>;
 
     /// Reads a chunk. Returns `None` if it is all zeros. The disk's last chunk may be short.

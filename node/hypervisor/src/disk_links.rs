@@ -18,8 +18,9 @@ pub fn mirror_begins(run_directory: &Path, serial: &str, target: &Path) -> io::R
     std::os::unix::fs::symlink(target, copy)
 }
 
-/// Records that the VM has switched to the copy (`with_copy`) or abandoned it. If recording fails,
-/// the keeper continues to treat both disks as in use.
+/// Records the end of a volume's mirroring: the VM has switched to the copy (`with_copy`) or
+/// abandoned the copy. If recording fails, the keeper continues to treat both the original disk and
+/// the copy as in use.
 pub fn mirror_ends(run_directory: &Path, serial: &str, with_copy: bool) {
     let (copy, disk) = links(run_directory, serial);
     let result = if with_copy { fs::rename(&copy, disk) } else { fs::remove_file(&copy) };
@@ -29,7 +30,8 @@ pub fn mirror_ends(run_directory: &Path, serial: &str, with_copy: bool) {
     }
 }
 
-/// The paths of the `copy` link and the `disk` link.
+/// Returns the paths of a volume's two symlinks: `copy.<serial>` points to the destination while
+/// the volume is being mirrored, and `disk.<serial>` once the VM has switched to that destination.
 pub fn links(run_directory: &Path, serial: &str) -> (PathBuf, PathBuf) {
     (run_directory.join(format!("copy.{serial}")), run_directory.join(format!("disk.{serial}")))
 }

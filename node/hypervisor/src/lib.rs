@@ -52,7 +52,8 @@ pub trait Hypervisor: Send + Sync + 'static {
         None
     }
 
-    /// The host labels that list CPU flags; see [`berth_model::cluster::cpu`].
+    /// Returns the labels that this host gets to advertise its CPU feature flags; see
+    /// [`berth_model::cluster::cpu`].
     fn cpu_labels(&self) -> std::collections::BTreeMap<String, String> {
         std::collections::BTreeMap::new()
     }
@@ -79,12 +80,12 @@ pub trait Hypervisor: Send + Sync + 'static {
     /// yet.
     async fn prepare(&self, plan: &LaunchPlan) -> Result<(), LaunchError>;
 
-    /// Waits for a boot slot, in FIFO order. The caller holds the slot until the guest agent
-    /// responds.
+    /// Waits, in FIFO order, for one of the slots that limit how many VMs boot at once. The caller
+    /// holds the slot until the guest agent responds.
     async fn boot_slot(&self) -> BootSlot;
 
-    /// Marks a VM start as in progress, and waits for a bounded time until the template for the
-    /// plan's VM exists.
+    /// Marks a VM start as in progress. Then waits, for a bounded time, for the template (the saved
+    /// memory of a booted VM) from which the VM in `plan` can be cloned.
     async fn begin_start(&self, _plan: &LaunchPlan) -> StartGuard {
         StartGuard::default()
     }
@@ -92,14 +93,16 @@ pub trait Hypervisor: Send + Sync + 'static {
     /// Starts a VM. Returns once the hypervisor process is running and the guest is about to boot.
     async fn launch(&self, plan: &LaunchPlan) -> Result<Arc<dyn RunningVm>, LaunchError>;
 
-    /// Returns a compatibility key. VMs can live-migrate between hosts with equal keys.
+    /// Returns a string that describes this hypervisor's migration compatibility. A VM can
+    /// live-migrate between two hosts if both return the same string.
     fn compatibility(&self) -> String;
 
     /// Like [`Hypervisor::launch`], but starts the target VM of a live migration. The disks already
     /// exist, and the source VM owns them until the switchover.
     async fn receive(&self, plan: &LaunchPlan, balloon: bool) -> Result<IncomingVm, LaunchError>;
 
-    /// Like [`Hypervisor::receive`], with the machine type that the source host reported.
+    /// Like [`Hypervisor::receive`], but gives the target VM the QEMU machine type that the source
+    /// host reported.
     async fn receive_as(
         &self,
         plan: &LaunchPlan,
@@ -138,7 +141,8 @@ pub trait Hypervisor: Send + Sync + 'static {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GuestCpu {
     pub level: berth_model::cluster::cpu::CpuLevel,
-    /// The host CPU's vendor, set only if guests can see it.
+    /// The host CPU's vendor, or `None` if the guest's virtual CPU does not expose the host's
+    /// vendor.
     pub vendor: Option<String>,
 }
 
@@ -146,13 +150,13 @@ pub struct GuestCpu {
 #[derive(Debug, Default)]
 pub struct BootSlot(pub Option<tokio::sync::OwnedSemaphorePermit>);
 
-/// A guard that counts a VM start as in progress until the guard is dropped. The warm pool is not
-/// refilled during a burst of starts.
+/// A guard that counts a VM start as in progress until the guard is dropped. The count is used to
+/// postpone the creation of spare VMs while many VMs are starting.
 #[derive(Clone, Debug, Default)]
 pub struct StartGuard(Arc<()>);
 
 impl StartGuard {
-    /// Returns the number of other clones of this guard.
+    /// Returns the number of other clones of this guard. Each VM start in progress holds one clone.
     fn others(&self) -> usize {
         Arc::strong_count(&self.0) - 1
     }
@@ -175,22 +179,23 @@ pub trait RunningVm: Migratable {
     /// bitmaps of its volumes stay valid.
     async fn power_off(&self);
 
-    /// Like [`RunningVm::power_off`], but does not wait for disks to close. Only for a VM with no
-    /// writable volume whose guest has quiesced its disks.
+    /// Like [`RunningVm::power_off`], but does not wait for the disks to close. Use it only if the
+    /// VM has no writable volume and the guest has already quiesced its disks.
     async fn cut_power(&self) {
         self.power_off().await;
     }
 
-    /// Returns whether the vCPUs are running. Fails if the hypervisor does not respond in time, for
-    /// example because it is frozen.
+    /// Returns whether the vCPUs are running. Fails if the hypervisor process does not respond in
+    /// time, for example because the keeper has suspended it.
     async fn executing(&self) -> Result<bool, MonitorError>;
 
     /// Resumes a VM that was paused by a disk write error, which retries the write. Returns whether
     /// the VM was paused for that reason.
     async fn unstall(&self) -> Result<bool, MonitorError>;
 
-    /// Whether a disk has failed and must be reopened. After an NFSv4 server has expired a client,
-    /// all I/O on the files that the client had locked fails.
+    /// Whether one of the VM's disks has failed permanently and must be reopened. This happens when
+    /// an NFSv4 server expires this host's client lease: all I/O on the files that the host had
+    /// locked then fails.
     async fn has_lost_disk(&self, _plan: &LaunchPlan) -> bool {
         false
     }
@@ -202,7 +207,8 @@ pub trait RunningVm: Migratable {
     /// Grows a running VM's disk to the volume's size, if the disk is smaller.
     async fn grow(&self, disk: &VolumeDisk) -> Result<(), MonitorError>;
 
-    /// The id of the VM's NIC socket, if it has one.
+    /// The id of the socket that connects the VM's NIC to the host's switch, if the VM has such a
+    /// socket.
     fn cable(&self) -> Option<String>;
 
     /// Returns the resource usage of the hypervisor process, or `None` if there is no process.
@@ -227,7 +233,8 @@ async fn until_ended(mut ended: tokio::sync::watch::Receiver<Option<ProcessEnd>>
         ended.wait_for(Option::is_some).await.ok().map(|process_end| process_end.clone());
     match process_end {
         Some(process_end) => process_end.unwrap_or_default(),
-        // The sender is gone because the runtime is shutting down, which will drop the caller too.
+        // The sender of the VM's exit status is dropped only when the async runtime shuts down. The
+        // caller's task is about to be dropped too, so wait forever.
         None => std::future::pending().await,
     }
 }

@@ -12,11 +12,12 @@ use berth_model::migration::Progress;
 use berth_model::{Bytes, Timestamp, VolumeId};
 use std::sync::Arc;
 
-/// A VM that waits for incoming state. It stays paused until [`Migratable::go_on`], even across a node
-/// restart.
+/// The target VM of a live migration, waiting for the source VM's state. It stays paused until
+/// [`Migratable::go_on`], even across a node restart.
 pub struct IncomingVm {
     pub machine: Arc<dyn RunningVm>,
-    /// The stream for the VM state from [`Migratable::send`]. Shut it down after the last byte.
+    /// The caller writes the source VM's state, as produced by [`Migratable::send`], to this
+    /// stream, and shuts the stream down after the last byte.
     pub state: Box<dyn GuestStream>,
 }
 
@@ -67,15 +68,16 @@ pub enum CopiedDisk {
     Volume(VolumeId),
 }
 
-/// Storage migration of the disks that the target host cannot reach. [`Migratable::go_on`] ends all
-/// mirroring.
+/// Copies the VM's disks that the target host cannot reach, as part of a live migration.
+/// [`Migratable::go_on`] stops all such copying.
 #[async_trait::async_trait]
 pub trait Mirroring: Send + Sync {
     /// On the target VM: returns a stream for each of `disks`, through which the source writes that
     /// disk.
     async fn take(&self, disks: &[CopiedDisk]) -> Result<Vec<Box<dyn GuestStream>>, MonitorError>;
 
-    /// On the target VM, after [`Migratable::came_in`]: stops accepting writes from the source.
+    /// On the target VM, after [`Migratable::came_in`]: stops accepting the source VM's writes to
+    /// the copied disks.
     async fn has_taken(&self) -> Result<(), MonitorError>;
 
     /// On the source VM: starts mirroring each disk through its stream. `bandwidth` per second
@@ -90,7 +92,7 @@ pub trait Mirroring: Send + Sync {
     /// Fails if a mirror has failed.
     async fn is_in_step(&self) -> Result<bool, MonitorError>;
 
-    /// On the source VM, after [`Migratable::send`]: waits for the guest to pause, completes the
-    /// mirrors, and lets the final VM state be sent.
+    /// On the source VM, after [`Migratable::send`]: waits for the guest to pause, finishes copying
+    /// its disks to the target, and then lets the hypervisor send the final VM state.
     async fn switch_over(&self) -> Result<(), MonitorError>;
 }

@@ -32,7 +32,8 @@ pub struct LaunchPlan {
     pub run_directory: PathBuf,
     /// The network mode. Details of the attached networks are sent to the guest separately.
     pub network: NetworkMode,
-    /// Kernel ids of the NUMA nodes to which the VM is bound, in equal parts.
+    /// Kernel ids of the NUMA nodes to which the VM is bound. The VM is split evenly across these
+    /// nodes.
     pub numa: Vec<u16>,
     /// The container's spec. `spec.demand` sets the VM's CPU and memory weights, and the simulated
     /// hypervisor derives the VM's behaviour from the spec.
@@ -57,7 +58,7 @@ impl VolumeDisk {
     }
 }
 
-/// See [`LaunchPlan::name`].
+/// Returns the VM name for one run of a container. See [`LaunchPlan::name`].
 pub fn machine_name(container: ContainerId, epoch: Epoch) -> String {
     format!("berth-{container}-{epoch}")
 }
@@ -84,8 +85,8 @@ pub struct Deadlines {
     pub boot: Duration,
     /// Timeout from the guest agent's first message to the start of the container's process.
     pub setup: Duration,
-    /// Timeout from SIGKILL to the process's exit, and again from that exit to the guest's own
-    /// power-off.
+    /// Timeout for each of two steps in stopping a VM: from SIGKILL until the container's process
+    /// exits, and from that exit until the guest powers itself off.
     pub end: Duration,
     /// How long the guest agent may be unresponsive while the VM's vCPUs are running.
     pub silence: Duration,

@@ -151,8 +151,8 @@ struct Inner {
     /// Maximum size of one archive, in bytes.
     limit: u64,
     slots: Arc<Semaphore>,
-    /// Limits concurrent pulls. Separate from `slots`, so that a tenant's archive loads cannot
-    /// block pulls.
+    /// Limits the number of concurrent pulls from registries. Separate from `slots`, which limits
+    /// archive loads, so that a tenant's archive loads cannot block pulls.
     pull_slots: Semaphore,
     build_locks: Arc<BuildLocks>,
     /// Locks for images that are being copied from other datastores.
@@ -196,7 +196,7 @@ impl Loader {
         &self.inner.registries
     }
 
-    /// Starts receiving an archive.
+    /// Starts receiving an image archive, as sent by `docker load`.
     pub async fn begin(&self, view: TenantImageView) -> Result<IncomingArchive, LoadError> {
         let (datastore, host, limit) = (view.datastore.clone(), self.inner.host, self.inner.limit);
         let intake = Intake::begin(move |feed, observer| {
@@ -238,10 +238,10 @@ impl IncomingArchive {
         ArchiveOutcome { loaded, failure }
     }
 
-    /// Completes the base disks after the whole archive has been received. Sends each image without
-    /// blocking as soon as it is complete, because unrecorded images are eventually
-    /// garbage-collected. Progress updates are dropped if the receiver is slow. Dropping the future
-    /// cancels the work.
+    /// Completes the base disks after the whole archive has been received. Sends each image on
+    /// `image_sender` as soon as it is complete, without blocking, so that the caller can record
+    /// the image in the fleet before garbage collection deletes it. Progress updates are dropped if
+    /// their receiver is slow. Dropping the future cancels the work.
     pub async fn finish_each(
         self,
         progress: mpsc::Sender<Progress>,
@@ -259,8 +259,8 @@ impl IncomingArchive {
         let observer = LoadObserver::new(progress, cancelled.flag.clone());
         let work = inner.clone();
         let loaded = blocking(move || {
-            // Release the concurrency slot when the load ends, however slowly the client reads the
-            // result.
+            // Move the permit for concurrent image loads into the blocking task, so that it is
+            // released when the load ends, however slowly the client reads the result.
             let _slot = slot;
             work.load(&view, archive, disk, &observer, &image_sender)
         })
@@ -296,8 +296,9 @@ impl Inner {
         observer: &LoadObserver,
         image_sender: &mpsc::UnboundedSender<LoadedImage>,
     ) -> Result<(), LoadError> {
-        // `disk` holds the data of every layer in the archive, and can become the base disk of only
-        // one image.
+        // The builder `disk` already holds the file data of every layer in the archive, but can
+        // become the base disk of only one image. The first image that needs it takes it out of
+        // this `Option`.
         let mut disk = Some(disk);
         for candidate in archive.candidates()? {
             let image = self.make(view, candidate, &mut archive, &mut disk, observer)?;
@@ -330,8 +331,8 @@ impl Inner {
                     if !fresh {
                         return Ok(layer);
                     }
-                    // The layer's data went into an earlier image's base disk, so read the layer
-                    // again.
+                    // An earlier image of this archive consumed the base disk builder that held
+                    // this layer's file data, so read the layer again into the new builder.
                     layer.reread(limit, &disk, observer).map(Arc::new)
                 };
                 let layers = layers::each_once(names, layer)?;
@@ -374,7 +375,8 @@ fn assemble(
     if missing {
         disk.finish(image_config, &flattened)?;
     }
-    // Publish the image last, because the layers that it refers to must exist.
+    // Publish the layers on the datastore before the image's base disk, so that an image is never
+    // visible without its layers.
     layers::publish(datastore, &layers)
         .and_then(|()| if missing { disk.publish(image_config.id) } else { Ok(()) })
         .map_err(|error| spool::spool_error(datastore, error))?;

@@ -1,9 +1,12 @@
-//! Evaluates per-second samples of another host's lease and lock. Pure.
+//! Determines whether a datastore's file locks work across hosts, and how long it retains the lock
+//! of a lost host. The input is one sample per second of another host's lease and lock. Performs no
+//! I/O.
 //!
 //! Guarantees:
-//! - Locks are declared broken only if the lock is repeatedly free between renewals of one keeper.
-//! - Retention is measured only for a host that was seen alive with its lock, stayed away for a
-//!   full lease period, and was being sampled when its lock was released.
+//! - Locks are declared broken only if the other host's lock repeatedly appears free while the same
+//!   keeper process keeps renewing the lease.
+//! - The retention time is measured only for a host that was seen alive and holding its lock, then
+//!   did not renew for a full lease period, and was being sampled when its lock was released.
 
 use crate::lease::FRESH;
 use berth_node_base::clock::Millis;
@@ -43,14 +46,15 @@ pub(super) struct LockCheck {
     /// Time at which the host's lease was last seen to change.
     renewed: Option<Millis>,
     unlocked: u32,
-    /// Time at which the lock was seen released, if that happened after the last renewal.
+    /// Time at which the other host's file lock was first seen free, if that was after the host's
+    /// last lease renewal.
     freed: Option<Millis>,
 }
 
 impl LockCheck {
     pub fn add_sample(&mut self, sample: LockSample) -> Option<LockVerdict> {
-        // Discard the previous sample after a gap longer than the lease, because anything may have
-        // happened in between.
+        // Discard the previous sample of the other host if it is older than one lease period,
+        // because the host may have died and restarted unobserved since then.
         let last =
             self.last.filter(|last| sample.ended.saturating_sub(last.started) <= last.lease_ms);
         let renewals = last.map(|last| sample.counter.wrapping_sub(last.counter));
@@ -66,8 +70,9 @@ impl LockCheck {
             self.freed = Some(sample.ended);
         }
         if renewals != Some(0) {
-            // Use the previous sample's lock state, which was read between two lease renewals. The
-            // current lock state may have been read after the host died.
+            // Count renewals during which the other host's lock appeared free. Use the previous
+            // sample's lock state: the host renewed its lease afterwards, so it was alive and held
+            // the lock. By the current sample, the host may have died.
             self.unlocked = if last.is_locked { 0 } else { self.unlocked.saturating_add(1) };
             let broken = (self.unlocked >= UNLOCKED_MAX).then_some(LockVerdict::Broken);
             return broken.or(last.is_locked.then_some(LockVerdict::Hold));

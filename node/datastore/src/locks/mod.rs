@@ -43,7 +43,7 @@ const HOSTS_MAX: usize = 8;
 const LISTING_MS: u64 = 10_000;
 const RETENTION: &str = "lock-retention";
 
-/// Probe results, by datastore name.
+/// The findings about each datastore's file locks, by datastore name.
 pub type LockProbeResults = BTreeMap<String, Locks>;
 
 /// The keeper's lock on its own host's lock file on a datastore.
@@ -53,7 +53,8 @@ pub struct OwnLock(Option<File>);
 struct Prober {
     options: DatastoreOptions,
     host: HostId,
-    /// The hosts that follow this host in id order, and the time at which they were listed.
+    /// The other hosts whose locks this host tests (the next hosts after it in id order), and the
+    /// time at which the list was read from the datastore.
     others: (Vec<HostId>, u64),
     checks: BTreeMap<HostId, LockCheck>,
     results: Locks,
@@ -92,14 +93,15 @@ pub fn lock_byte(file: &File, byte: u16) -> io::Result<()> {
 }
 
 impl OwnLock {
-    /// Acquires or reacquires the keeper's lock on the datastore. An NFS server may have dropped
-    /// the lock, or the path may refer to a new file.
+    /// Acquires or reacquires the keeper's lock on this host's lock file. Reacquiring is needed if
+    /// an NFS server dropped the lock, or if the lock file was replaced.
     pub fn hold(&mut self, datastore: &Datastore, host: HostId) -> io::Result<()> {
         let path = lock_path(datastore, host);
         let identity = |file: io::Result<fs::Metadata>| file.ok().map(|it| (it.dev(), it.ino()));
         let path_identity = match fs::metadata(&path) {
-            // Keep the lock while the datastore is unreachable. Other hosts would mistake a release
-            // for the datastore expiring the lock, and measure a wrong retention time.
+            // Keep the locked file open while the datastore is unreachable. Other hosts measure how
+            // long the datastore retains the lock of a lost host, and would mistake a voluntary
+            // release for the end of that period.
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             path_identity => identity(path_identity),
         };
@@ -130,7 +132,8 @@ impl Prober {
     fn round(&mut self, clock: impl Fn() -> u64) {
         let tested = Datastore::find(&self.options).map_err(io::Error::other);
         if let Err(error) = tested.and_then(|datastore| self.test(&datastore, clock)) {
-            // Log at debug level only, because the registrar reports datastore errors.
+            // Log at debug level only, because `Registrar`, which probes the datastores, already
+            // logs their errors.
             tracing::debug!(datastore = self.options.name, %error, "cannot test file locks");
             self.checks.clear();
         }

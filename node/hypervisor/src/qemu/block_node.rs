@@ -14,14 +14,14 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Polling interval while waiting for an export, job or node to end.
+/// Polling interval while waiting for QEMU to remove a block export, block job or block node.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Maximum number of commands that [`end`] sends. QEMU rejects the command while a shutdown is
-/// already in progress.
+/// Maximum number of removal commands that [`end`] sends to QEMU. Retries are needed because QEMU
+/// rejects a command for an export, job or node that is still shutting down.
 const ATTEMPTS_MAX: u32 = 1000;
 
-/// Name of the bitmap that holds the changes since an incremental backup's base. No backup's own
-/// dirty bitmap has this name.
+/// Name of the temporary dirty bitmap that lists the chunks changed since the backup on which an
+/// incremental backup builds. The persistent bitmap that each backup creates never has this name.
 pub const SINCE: &str = "since";
 
 /// A QEMU block node.
@@ -86,7 +86,8 @@ impl BlockNode {
         read().map(Some).ok_or_else(|| malformed(&node.to_string()))
     }
 
-    /// Returns the node name to use for a copy of this disk.
+    /// Returns the block node name for the target of a disk copy: `<serial>` or `<serial>.2`,
+    /// whichever this node does not use.
     pub fn copy(&self, serial: &str) -> String {
         if self.name == serial { second(serial) } else { serial.to_owned() }
     }
@@ -183,8 +184,8 @@ pub async fn end(monitor: &Monitor, name: &str) -> Result<(), MonitorError> {
     }
 }
 
-/// Closes the fd sets that were passed to QEMU for this disk's deleted block nodes. While the VM is
-/// paused, QEMU keeps the files open, so the caller must repeat the call later.
+/// Removes the QEMU fd sets that held the files of this disk's deleted block nodes. QEMU does not
+/// close these files while the VM is paused, so call this again after it resumes.
 pub async fn release(monitor: &Monitor, serial: &str) -> Result<(), MonitorError> {
     let files = monitor.execute("query-fdsets", Value::Null).await?;
     let nodes = named_nodes(monitor).await?;
@@ -208,7 +209,8 @@ pub struct MirrorJob {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MirrorState {
     Copying,
-    /// The copy has caught up, and guest writes go to both source and target.
+    /// The mirror job has finished its bulk copy, and guest writes go to both the source disk and
+    /// the target disk.
     InStep,
     Over {
         error: Option<String>,

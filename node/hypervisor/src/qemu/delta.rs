@@ -27,8 +27,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub struct DiskTools {
     pub image_tool: PathBuf,
     pub format_tool: PathBuf,
-    /// A local directory, where file systems for NFS datastores are formatted. Before version 4.2, NFS reads
-    /// and writes every hole of a sparse file.
+    /// A local directory in which a new disk is formatted before it is copied to an NFS datastore.
+    /// Formatting on NFS would be slow: before version 4.2, NFS reads and writes every hole of a
+    /// sparse file.
     pub scratch: PathBuf,
 }
 
@@ -89,9 +90,9 @@ async fn make_template(
         make_file_system(tools, &path, size, "delta").await?;
     }
     let temporary = TemporaryFile::beside(template);
-    // The backing file name is stored verbatim and resolved relative to each delta disk. Size and
-    // format are passed too, so that `qemu-img` does not open the backing file: the name does not
-    // resolve from the blanks directory.
+    // The backing file's relative path is written for the directory of a container's delta disk,
+    // and does not resolve from the `blanks` directory where this overlay is created. Pass the size
+    // and format too, so that `qemu-img` need not open the backing file.
     let backing = format!("../../blanks/{file_system}");
     let bytes = size.0.to_string();
     let arguments = ["create", "-q", "-u", "-f", "qcow2", "-F", "qcow2", "-b", backing.as_str()];
@@ -116,9 +117,9 @@ pub async fn make_file_system(
     tidy(path, result).await
 }
 
-/// Removes all partial copies of a disk once the disk exists. The processes that wrote them have
-/// either died, or will find in this function that the disk has already been created. Returns
-/// `result` only if the disk does not exist.
+/// Finishes an attempt to create the disk at `path`. If the disk exists, whichever process created
+/// it, removes all temporary files for it and succeeds; otherwise returns `result`. A concurrent
+/// creator whose temporary file is removed reaches this function too, and so also succeeds.
 pub async fn tidy(path: &Path, result: Result<(), LaunchError>) -> Result<(), LaunchError> {
     if !exists(path).await? {
         return result;
@@ -163,9 +164,9 @@ async fn format(
         Ok(raw)
     };
     let raw = off_thread(path, create).await?;
-    // Force 4 KiB blocks, because small file systems default to 1 KiB and then grow badly.
-    // Initialise inode tables up front, or each guest kernel would do so in the background. Reserve
-    // no blocks for root, which containers usually run as.
+    // Force 4 KiB blocks, because a small file system defaults to 1 KiB blocks, which work badly
+    // once it is enlarged. Initialise the inode tables now, or each guest kernel would do so in the
+    // background. Reserve no blocks for root, because containers usually run as root anyway.
     let arguments = [
         "-q",
         "-F",
@@ -190,7 +191,8 @@ async fn format(
     let arguments =
         ["-w".as_ref(), "-R".as_ref(), "rmdir lost+found".as_ref(), raw.path.as_os_str()];
     program::output(debugfs, "e2fsprogs", arguments).await?;
-    // Verify the result, because `debugfs` always exits with 0.
+    // List the root directory to verify that `lost+found` is gone, because `debugfs` exits with 0
+    // even if a command fails.
     let arguments = ["-R".as_ref(), "ls".as_ref(), raw.path.as_os_str()];
     let listing = program::output(debugfs, "e2fsprogs", arguments).await?;
     let listing = String::from_utf8_lossy(&listing);
@@ -226,7 +228,7 @@ pub fn detect_datastore_full(error: LaunchError, path: &Path) -> LaunchError {
     error
 }
 
-/// Creates `disk` as a copy of `blank`.
+/// Creates `disk` as a copy of the empty, formatted disk `blank`.
 pub async fn copy(blank: PathBuf, disk: &Path) -> Result<(), LaunchError> {
     let target = disk.to_owned();
     let copy = move || {
@@ -281,8 +283,9 @@ impl TemporaryFile {
         format!(".{name}.")
     }
 
-    /// Syncs the file and gives it its final name. An existing target is kept: disks may already be
-    /// based on it, and a different file system cannot replace it.
+    /// Syncs the temporary file and gives it the name `target`. An existing non-empty `target` is
+    /// kept: delta disks may already use it as their backing file, and a separately formatted file
+    /// system would corrupt them.
     fn persist(self, target: &Path) -> Result<(), LaunchError> {
         let file = std::fs::File::open(&self.path).map_err(LaunchError::io("open", &self.path))?;
         file.sync_data().map_err(LaunchError::io("write", &self.path))?;
@@ -301,8 +304,9 @@ impl TemporaryFile {
 
 impl Drop for TemporaryFile {
     fn drop(&mut self) {
-        // A completed file remains under its final name. The temporary name is already gone if the
-        // file was renamed over an empty target.
+        // Remove only the temporary name; a persisted file remains as a hard link under its final
+        // name. Ignore errors, because the temporary name is already gone if `persist` renamed the
+        // file.
         let _ = std::fs::remove_file(&self.path);
     }
 }

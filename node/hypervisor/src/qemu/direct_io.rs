@@ -42,7 +42,8 @@ pub async fn open(path: &Path, writes: bool) -> Result<(File, bool), LaunchError
 fn open_blocking(path: &Path, writes: bool) -> io::Result<(File, bool)> {
     let mut options = File::options();
     options.read(true).write(writes);
-    // Some file systems accept `O_DIRECT` at open and reject it only on the first read.
+    // Test direct I/O with a read, because some file systems accept `O_DIRECT` at open and reject
+    // it only on the first read.
     if writes
         && let Ok(file) = options.clone().custom_flags(libc::O_DIRECT).open(path)
         && file.read_at(&mut Sector([0; 4096]).0, 0).is_ok()

@@ -10,16 +10,17 @@ use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-/// CPU flags for isolation and mitigations, which `Nehalem` lacks. QEMU omits any flag that it does
-/// not know.
+/// CPU flags for isolation and vulnerability mitigations that Intel and AMD share, and that QEMU's
+/// baseline CPU model `Nehalem` lacks. A flag that the installed QEMU does not know is skipped.
 const COMMON: &str = "pcid invpcid smep smap rdrand stibp";
 const INTEL: &str = "spec-ctrl ssbd md-clear arch-capabilities";
-/// Bits of `arch-capabilities`, which QEMU 10 does not offer on AMD.
+/// The CPU flags for the bits of Intel's `IA32_ARCH_CAPABILITIES` register. They are given only to
+/// guests on Intel hosts, because QEMU 10 does not offer `arch-capabilities` on AMD.
 const INTEL_BITS: &str = "rdctl-no ibrs-all ssb-no mds-no pschange-mc-no taa-no sbdr-ssdp-no fbsdp-no \
     psdp-no fb-clear pbrsb-no gds-no rfds-no rfds-clear";
 const AMD: &str = "ibpb ibrs amd-stibp amd-ssbd virt-ssbd";
-/// Flags of the `Nehalem` CPU model that a nested host may lack. QEMU enforces them as soon as any
-/// flag is added to the model.
+/// Flags of the `Nehalem` CPU model that a host may lack if it is itself a VM. Such a host gets no
+/// mitigation flags, because once any flag is added to the model, QEMU requires these flags too.
 const BASE: &str = "pni ssse3 sse4.1 sse4.2 popcnt";
 
 #[derive(Debug, PartialEq, Eq)]
@@ -73,11 +74,12 @@ pub async fn probe(program: &Path, accelerator: Accelerator) -> Result<HostCpu, 
         program: program.display().to_string(),
         last_words: format!("QEMU reported no CPU features: {}", program::last_lines(&output, 3)),
     })?;
-    // Under TCG a guest sees the vendor of its CPU model.
+    // Report the host CPU's vendor only under KVM. Under TCG, a guest sees the vendor of the
+    // emulated CPU model instead.
     let vendor = properties["vendor"].as_str().filter(|_| is_kvm).map(str::to_owned);
     let protections = if is_kvm { protections(&properties) } else { BTreeSet::new() };
-    // Omit the features of nested virtualization and of KVM itself, which would make up most of the
-    // list of missing features.
+    // When listing the CPU features that this host lacks, omit those of nested virtualization and
+    // of KVM itself, which would make up most of the list.
     let is_ordinary =
         |name: &&String| !["vmx-", "kvm", "hv-", "x-"].iter().any(|it| name.starts_with(it));
     let absent = properties.as_object().into_iter().flatten().filter(|(_, value)| **value == false);

@@ -51,8 +51,8 @@ pub struct Jail {
     root: Option<PathBuf>,
     /// Whether this node can create namespaces.
     can_unshare: bool,
-    /// The jail's `dev/null`, if it must be a bind mount because systemd mounts `/run` with
-    /// `nodev`.
+    /// Path of the jail's `dev/null`, if the host's `/dev/null` must be bind-mounted there. A
+    /// device node does not work in the jail if `/run` is mounted `nodev`, as systemd does.
     null_mount: Option<CString>,
     syntax: JailSyntax,
     /// The location of the host's NIC sockets.
@@ -62,7 +62,7 @@ pub struct Jail {
 /// The syntax of QEMU's chroot and user options, which changed twice between versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum JailSyntax {
-    /// `-chroot`, `-runas`.
+    /// Before QEMU 8.1: `-chroot`, `-runas`.
     Old,
     /// QEMU 8.1 and later: `-run-with chroot=`, `-runas`.
     Mixed,
@@ -84,8 +84,8 @@ impl JailSyntax {
 }
 
 impl Jail {
-    /// Creates the jail next to the container VMs' run directories, for the given QEMU version. For
-    /// `taps`, see [`NicSockets::taps`].
+    /// Creates the chroot directory for QEMU next to the container VMs' run directories. `version`
+    /// is QEMU's version. `taps` selects tap devices instead of sockets for the VMs' NICs.
     pub fn build(
         run_directory: &Path,
         version: &str,
@@ -107,8 +107,8 @@ impl Jail {
             Err(error) => tracing::warn!(%error, "QEMU is not fully confined; see `berth doctor`"),
         }
         let directory = nic::nic_socket_directory(run_directory);
-        // The directory cannot be listed, so a VM cannot learn the id of another VM's NIC socket
-        // and write to it.
+        // Mode 0711 prevents listing the directory of NIC sockets, so a compromised QEMU cannot
+        // learn the name of another VM's socket and write to it.
         let created = fs::create_dir_all(&directory).and_then(|()| set_mode(&directory, 0o711));
         if let Err(error) = created {
             let directory = directory.display();
@@ -124,8 +124,8 @@ impl Jail {
         })
     }
 
-    /// Adds the namespaces and mounts that a process needs before `exec` in order to use
-    /// [`Jail::enter`].
+    /// Returns `rest` plus the namespaces and mounts that the QEMU process needs before `exec`, for
+    /// the options that [`Jail::enter`] adds to work.
     pub fn confinement(
         &self,
         user_network: UserNetwork,
@@ -225,7 +225,8 @@ pub fn unshare_namespaces(
     null_mount.map_or(Ok(()), |target| mount_bind(c"/dev/null", target))
 }
 
-/// Tests namespace creation on a throwaway thread.
+/// Checks that this process may create the jail's namespaces, by creating them on a temporary
+/// thread.
 fn check_unshare(null_mount: Option<CString>) -> io::Result<()> {
     let all = NAMESPACES.union(UnshareFlags::NEWNET);
     let tried = std::thread::spawn(move || unshare_namespaces(all, null_mount.as_deref())).join();

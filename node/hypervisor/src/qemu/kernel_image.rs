@@ -42,8 +42,8 @@ pub fn unpacked(vmlinuz: &Path, state_directory: &Path) -> io::Result<Option<Pat
         }
     }
     let Some(kernel) = unpack(&std::fs::read(vmlinuz)?) else { return Ok(None) };
-    // A file next to `vmlinuz` is shared by all nodes on the host, but that directory may be
-    // read-only.
+    // Prefer to write the unpacked kernel next to `vmlinuz`, where all nodes on the host share it.
+    // That directory may be read-only, so fall back to this node's state directory.
     let modified = metadata.modified()?;
     match write(&shared_path, &kernel, modified) {
         Ok(()) => Ok(Some(shared_path)),
@@ -51,8 +51,9 @@ pub fn unpacked(vmlinuz: &Path, state_directory: &Path) -> io::Result<Option<Pat
     }
 }
 
-/// Writes the kernel atomically with a fixed modification time. Templates are keyed by that time,
-/// so it must not depend on which node unpacked the kernel last.
+/// Writes the unpacked kernel atomically and sets its modification time to `modified`. VM templates
+/// are looked up by the kernel's modification time, so that time must not depend on which node
+/// unpacked the kernel last.
 fn write(path: &Path, kernel: &[u8], modified: SystemTime) -> io::Result<()> {
     let temporary = path.with_extension(berth_node_base::randomness::word());
     let written = std::fs::write(&temporary, kernel)
@@ -115,13 +116,14 @@ fn decompress(payload: &[u8]) -> Option<Vec<u8>> {
     }
     if payload.starts_with(&ZSTD) {
         let mut decoder = ruzstd::decoding::FrameDecoder::new();
-        // Linux is compressed with a window of 128 MiB.
+        // Raise the decoder's limit on the zstd window size, because Linux kernels are compressed
+        // with a window of 128 MiB.
         decoder.set_max_window_size(UNPACKED_MAX as u64);
         return read_all(
             ruzstd::decoding::StreamingDecoder::new_with_decoder(payload, decoder).ok()?,
         );
     }
-    // The last four bytes hold the unpacked length.
+    // Strip the LZ4 magic number, and the last four bytes, which hold the kernel's unpacked length.
     let mut blocks = payload.strip_prefix(&LZ4_LEGACY)?.split_last_chunk::<4>()?.0;
     let mut kernel = Vec::new();
     let mut block = vec![0; LZ4_BLOCK];

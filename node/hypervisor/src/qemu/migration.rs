@@ -34,22 +34,27 @@ const DOWNTIME_MAX_MS: u64 = 320;
 const PASSES_BEFORE_RAISING_DOWNTIME: u64 = 4;
 /// Interval between migration progress checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Bandwidth limit above the speed of any network. QEMU's default limit is lower.
+/// The migration bandwidth limit per second used when the operator sets none. It exceeds any
+/// network's speed, whereas QEMU's default limit would slow the migration.
 const UNLIMITED: Bytes = Bytes::gib(1024);
-/// Timeout for a VM to load the received state, or to leave a migration.
+/// Timeout for a target VM to load the received state, and for QEMU to enter or leave its migrating
+/// state.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 const SETTLE_RETRY: Duration = Duration::from_millis(2);
 
-/// The way a VM's memory can be sent.
+/// How a VM's memory is sent in a live migration. The modes other than `InPasses` work around a
+/// QEMU bug.
 ///
-/// Before QEMU 9.0, TCG is not notified when a pass over the memory starts. Writes to recently
-/// written pages are then not sent again, and at best the guest kernel crashes on the target.
+/// Before QEMU 9.0, the software emulator (TCG) is not notified when a new pass over the memory
+/// starts. It then misses further writes to recently written pages, so those pages are not sent
+/// again. The target gets corrupt memory, and at best its guest kernel crashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum MemoryCopyMode {
     /// Iterative pre-copy, until little dirty memory is left.
     InPasses,
-    /// A single pass, started while the guest is briefly paused. Pages written during the pass are
-    /// sent in the final pause.
+    /// A single pass over the memory. The guest is paused briefly while the pass starts, and then
+    /// runs. Pages that it writes during the pass are sent when it is paused for the switch to the
+    /// target.
     Once,
     /// The guest stays paused for the whole copy, because QEMU 8 cannot be limited to one pass.
     Halted,
@@ -64,7 +69,8 @@ impl MemoryCopyMode {
         }
     }
 
-    /// Queries the running QEMU process, which may be older than the installed binary.
+    /// Chooses the memory copy mode from the version and accelerator of the running QEMU process,
+    /// which may be older than the installed binary.
     async fn query(monitor: &Monitor) -> Result<MemoryCopyMode, MonitorError> {
         let kvm = monitor.execute("query-kvm", Value::Null).await?;
         let version = monitor.execute("query-version", Value::Null).await?;
@@ -89,8 +95,9 @@ pub fn is_awaiting(run_directory: &Path) -> bool {
 /// source's state.
 pub async fn listen(monitor: &Monitor) -> Result<Box<dyn GuestStream>, MonitorError> {
     let (ours, pass_socket) = socket()?;
-    // Without `late-block-activate`, the target would lock the disks as soon as it has all state,
-    // and the source could not resume.
+    // Without `late-block-activate`, the target QEMU would lock the disks as soon as it has
+    // received the whole VM state, and the source VM could not resume if the migration were then
+    // aborted.
     let capabilities = capabilities(&[("events", true), ("late-block-activate", true)]);
     monitor.execute_all(vec![capabilities, pass_socket]).await?;
     monitor.execute("migrate-incoming", socket_uri()).await?;
@@ -132,11 +139,12 @@ impl Migratable for QemuVm {
             return Err(refused("migrate", format!("the VM is in state {status}")));
         }
         let ((ours, pass_socket), copy_mode) = (socket()?, MemoryCopyMode::query(&monitor).await?);
-        // With a downtime limit of 0, QEMU sends all memory before it checks for dirty pages, and
-        // pauses the VM at that point.
+        // To copy memory in a single pass, set the downtime limit to 0. QEMU then sends all memory
+        // before it checks for dirty pages, and pauses the VM at that point.
         let downtime = if copy_mode == MemoryCopyMode::Once { 0 } else { DOWNTIME_MS };
         let bandwidth = bandwidth.filter(|_| copy_mode != MemoryCopyMode::Halted);
-        // A clone was restored with `x-ignore-shared`, but a migration must include its memory.
+        // Turn off `x-ignore-shared`, which is still on in a VM that was restored from a template.
+        // It would leave the guest's memory out of the migration stream.
         let settings = [
             ("x-ignore-shared", false),
             ("events", true),
@@ -153,8 +161,8 @@ impl Migratable for QemuVm {
         }
         monitor.execute("migrate", socket_uri()).await?;
         if copy_mode == MemoryCopyMode::Once {
-            // The single pass over memory cannot finish before the guest is resumed below, because
-            // the migration stream has no reader yet.
+            // Resume the guest once the pass over its memory has started. The pass cannot have
+            // finished yet, because the migration stream has no reader until this function returns.
             monitor.wait_for_migration_status("active", SETTLE_TIMEOUT).await?;
             monitor.execute("cont", Value::Null).await?;
         }
@@ -169,7 +177,8 @@ impl Migratable for QemuVm {
                 Err(MonitorError::Silent(_)) => {}
                 moved => return moved.map(|()| monitor.halted_at()),
             }
-            // The monitor does not respond while the final state is being sent.
+            // On an error, keep waiting: QEMU's monitor does not respond while the last part of the
+            // VM state is being sent.
             let Ok(response) = monitor.execute("query-migrate", Value::Null).await else {
                 continue;
             };
@@ -222,8 +231,8 @@ impl Migratable for QemuVm {
     }
 
     async fn announce(&self) -> Result<(), MonitorError> {
-        // Times are in milliseconds. In each round, the guest kernel sends ARP for all of its
-        // addresses.
+        // Parameters of QEMU's `announce-self`, with delays in milliseconds. In each round, the
+        // guest kernel sends a gratuitous ARP for each of its addresses.
         let rounds = json!({ "initial": 50, "max": 550, "rounds": 5, "step": 100 });
         self.monitor().await?.execute("announce-self", rounds).await.map(drop)
     }

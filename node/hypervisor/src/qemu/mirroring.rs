@@ -104,7 +104,8 @@ impl Mirroring for QemuVm {
         if !self.is_in_step().await? {
             return Err(mirror_failed(None));
         }
-        // Without `force`, cancelling a job completes it once the copy is in sync and flushed.
+        // Finish the mirror jobs. Without `force`, QEMU's `block-job-cancel` does not abort a job:
+        // it ends the job once the target disk is in sync and flushed.
         if let Some(error) = finish(&monitor, false).await? {
             return Err(mirror_failed(Some(error)));
         }
@@ -112,7 +113,8 @@ impl Mirroring for QemuVm {
     }
 }
 
-/// Whether a migration has to wait for [`Mirroring::switch_over`].
+/// Whether any disk is being mirrored to a migration target. If so, the migration must wait for
+/// [`Mirroring::switch_over`] before it sends the final VM state.
 pub async fn is_active(monitor: &Monitor) -> Result<bool, MonitorError> {
     Ok(!jobs(monitor).await?.is_empty())
 }
@@ -142,8 +144,9 @@ pub async fn progress(monitor: &Monitor, memory: Bytes) -> Result<Option<Progres
     Ok(Some(Progress { left: Bytes(left), total: Bytes(total) }))
 }
 
-/// Returns the memory still to be sent, given a `query-migrate` response. A VM that arrived by
-/// migration reports `completed` too, but without `ram`.
+/// Returns how much guest memory is still to be sent, given a `query-migrate` response. Returns all
+/// of `memory` if the response has no `ram` statistics: a VM that earlier arrived by migration
+/// reports the status `completed` without them, although nothing has been sent.
 fn memory_left(migration: &Value, memory: Bytes) -> Bytes {
     let has_started = matches!(
         migration["status"].as_str(),
@@ -181,8 +184,8 @@ async fn jobs(monitor: &Monitor) -> Result<Vec<(String, MirrorJob)>, MonitorErro
 
 /// Adds an NBD client node to the VM, connected to the export at the other end of `stream`.
 ///
-/// QEMU connects to a single-use socket path. Given an open descriptor instead, it would reconnect
-/// to the same number after a disconnect, when that number may refer to another file.
+/// QEMU is given the path of a single-use socket, not an open descriptor. After a disconnect, QEMU
+/// would reconnect through the same descriptor number, which by then may refer to another file.
 async fn connect(
     monitor: &Monitor,
     run_directory: &Path,
@@ -192,7 +195,8 @@ async fn connect(
     let (mirror_socket, listener) = MirrorSocket::open(run_directory).map_err(MonitorError::Io)?;
     let relay = async move {
         let (mut socket, _) = listener.accept().await?;
-        // Ignore the result: both QEMU processes report a broken connection themselves.
+        // Ignore relay errors: the source and target QEMU processes each report a broken NBD
+        // connection themselves.
         tokio::spawn(async move { tokio::io::copy_bidirectional(&mut socket, &mut stream).await });
         Ok(())
     };
@@ -205,7 +209,8 @@ async fn connect(
     };
     let added = async {
         match add(format!("/nics/{}", mirror_socket.name)).await {
-            // QEMU is not jailed, so use a path through the node's `/proc` entry.
+            // The socket's path inside the jail does not exist, so QEMU is not jailed. Reach the
+            // socket through the node process's descriptor for its directory instead.
             Err(MonitorError::Refused { reason, .. }) if reason.contains("No such file") => {
                 let (node, directory) = (std::process::id(), mirror_socket.open.as_raw_fd());
                 add(format!("/proc/{node}/fd/{directory}/{}", mirror_socket.name)).await
@@ -226,7 +231,8 @@ struct MirrorSocket {
 
 impl MirrorSocket {
     fn open(run_directory: &Path) -> io::Result<(MirrorSocket, UnixListener)> {
-        // The run directory is `<run>/<id>/<epoch>`.
+        // Go up two levels from the run directory, `<run>/<id>/<epoch>`, to get the node's `<run>`
+        // directory.
         let directory = berth_node_base::nic::nic_socket_directory(
             run_directory.ancestors().nth(2).unwrap_or(run_directory),
         );

@@ -99,8 +99,9 @@ use tokio::sync::Semaphore;
 /// handling the previous node process's disconnect.
 const MONITOR_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// File in the state directory that stores the CPU model of the last launch. The cluster's model
-/// may be below the host's CPU level.
+/// File in the state directory that stores the CPU model of the last VM launched, so that a
+/// restarted node prepares templates for that model. The host's own CPU level would be a wrong
+/// guess if the cluster is set to an older model.
 const CPU_MODEL_FILE: &str = "cpu-model";
 
 /// This host's QEMU installation and its detected capabilities.
@@ -179,7 +180,7 @@ impl Qemu {
             Clones::open(&options, machine.clone(), &version, jail.clone(), clones).await?;
         Ok(Arc::new(Qemu { options, version, machine, cpu, machine_types, boots, jail, clones }))
     }
-    /// Waits until the templates and the warm pool are fully prepared. For tests and tools.
+    /// Waits until no more VM templates or spare VMs remain to be created. For tests and tools.
     pub async fn stocked(&self) {
         self.clones.stocked().await;
     }
@@ -249,7 +250,8 @@ impl Qemu {
         .map_err(|error| detect_numa_error(in_use(error, &plan.delta), &plan.numa))?;
         let volumes_to_grow = match boot_source {
             BootSource::Boot => plan.volumes.as_slice(),
-            // Do not grow the volumes of an incoming VM, because the source still owns them.
+            // Do not grow the volumes of a VM that arrives by live migration, because the source VM
+            // still has them open.
             BootSource::Arrival { .. } => &[],
         };
         if let Err(error) =
@@ -315,7 +317,8 @@ impl Hypervisor for Qemu {
     }
 
     async fn boot_slot(&self) -> BootSlot {
-        // The semaphore is never closed, and booting without a permit would only be slower.
+        // Ignore the error for a closed semaphore. It is never closed, and exceeding the limit on
+        // concurrent boots would only make them slower.
         BootSlot(self.boots.clone().acquire_owned().await.ok())
     }
 
@@ -327,8 +330,8 @@ impl Hypervisor for Qemu {
         let vm = self.start_vm(&self.machine, plan, BootSource::Boot).await?;
         let file = self.options.state_directory.join(CPU_MODEL_FILE);
         if std::fs::read_to_string(&file).ok().as_ref() != Some(&plan.cpu_model) {
-            // Best effort: if this file is missing, the worst outcome is that a restarted node
-            // prepares a template that is never used.
+            // Ignore write errors. Without the saved CPU model, a restarted node at worst prepares
+            // a VM template for the wrong model, which is never used.
             let _ = std::fs::write(file, &plan.cpu_model);
         }
         Ok(Arc::new(vm))
@@ -393,8 +396,9 @@ impl Hypervisor for Qemu {
         };
         let monitor = match connected {
             Ok(monitor) => Some(monitor),
-            // The QEMU process may be stopped by the cgroup freezer or SIGSTOP. Adopt it anyway: it
-            // still holds its disks and can be killed.
+            // The monitor did not respond, perhaps because the QEMU process is stopped by the
+            // cgroup freezer or SIGSTOP. Adopt the process anyway: it still holds its disks, and
+            // the node must be able to kill it.
             Err(error) => {
                 let pid = process.pid();
                 tracing::warn!(pid, %error,
@@ -402,7 +406,8 @@ impl Hypervisor for Qemu {
                 None
             }
         };
-        // Leave an incoming VM paused: whether its migration was committed is not known here.
+        // Resume the adopted guest, unless it is the target of a live migration. This code cannot
+        // know whether that migration was committed, so such a guest stays paused.
         if let Some(monitor) = monitor.as_ref().filter(|_| !migration::is_awaiting(run_directory)) {
             resume_guest(monitor).await;
         }

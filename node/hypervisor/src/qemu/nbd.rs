@@ -4,7 +4,7 @@
 //! dirty bitmap. See <https://github.com/NetworkBlockDevice/nbd/blob/master/doc/proto.md>.
 //!
 //! The server is untrusted, because a guest may have compromised QEMU. Memory use is bounded by the
-//! size of the request, and the worst a reply can be is wrong.
+//! size of the request, so a malicious reply can at worst yield wrong disk data.
 
 use super::super::disk::{DiskExport, PIECE, all_chunks, chunk_range, non_zero};
 use berth_model::Bytes;
@@ -23,7 +23,8 @@ const GO: u32 = 7;
 const STRUCTURED_REPLIES: u32 = 8;
 const SET_CONTEXT: u32 = 10;
 const ACKNOWLEDGED: u32 = 1;
-/// Option reply types that precede the final acknowledgement.
+/// `NBD_REP_INFO`. Like `CONTEXT`, it is a type of option reply that the server sends before its
+/// final acknowledgement.
 const INFO: u32 = 3;
 const CONTEXT: u32 = 4;
 const INFO_EXPORT: [u8; 2] = [0, 0];
@@ -254,7 +255,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> DiskExport for NbdClient<S> {
             return Ok(None);
         }
         self.request(READ, &range).await?;
-        // The length is at most the chunk size, so the cast cannot truncate.
+        // The range is at most one 4 MiB disk chunk long, so the cast to `usize` cannot truncate.
         let mut buffer = vec![0; (range.end - range.start) as usize];
         self.fill(range.start, &mut buffer).await?;
         Ok(non_zero(buffer))

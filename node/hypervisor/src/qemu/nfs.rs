@@ -28,8 +28,9 @@ pub fn share(path: &Path) -> io::Result<()> {
     if !geteuid().is_root() || !is_on_nfs(path) || give_to_group(&File::open(path)?).is_ok() {
         return Ok(());
     }
-    // Changing the file's group failed, so the NFS server squashes root. That is harmless before
-    // NFS 4.2, or with `all_squash`.
+    // Changing the file's group failed, so the NFS server maps root to an unprivileged user
+    // (`root_squash`). QEMU can still write before NFS 4.2, or with `all_squash`, so test whether
+    // it can.
     check_writes(path.parent().unwrap_or(path))
 }
 
@@ -38,7 +39,8 @@ pub fn check_writes(directory: &Path) -> io::Result<()> {
     let path = directory.join(format!(".probe-{}", berth_node_base::randomness::word()));
     let file = File::create_new(&path)?;
     let is_refused = geteuid().is_root() && fstatfs(&file)?.f_type == NFS_SUPER_MAGIC && {
-        // Ignore errors: the allocation below shows whether the group change was necessary.
+        // Ignore a failure to change the file's group. The `fallocate` test below shows whether a
+        // jailed QEMU can write regardless.
         let _ = give_to_group(&file);
         matches!(allocate_as_jailed(&file), Err(Errno::ACCESS | Errno::PERM))
     };
@@ -78,7 +80,8 @@ fn allocate_as_jailed(file: &File) -> Result<(), Errno> {
 /// Whether `path` exists, even if another host created it after a failed lookup on this host. NFS
 /// caches negative lookups until their directory is opened. Blocking.
 pub fn exists(path: &Path) -> bool {
-    // Directory levels in `images/<digest>/<format>/base.squashfs`.
+    // Number of parent directories to open in order to refresh the NFS lookup cache: enough for the
+    // deepest path, `images/<digest>/<format>/base.squashfs`.
     const DEPTH: usize = 3;
     path.exists() || {
         let directories: Vec<&Path> = path.ancestors().skip(1).take(DEPTH).collect();

@@ -24,7 +24,8 @@ use std::io;
 use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::path::{Path, PathBuf};
 
-/// Name of the file in the VM's directory that contains the socket id.
+/// Name of the file in the VM's directory that contains the random id in the names of the VM's NIC
+/// sockets or tap.
 pub const FILE: &str = "cable";
 const NICS: &str = "nics";
 
@@ -58,7 +59,7 @@ impl NicSockets {
     }
 
     fn connect_to_switch(&self, run_directory: &Path) -> io::Result<(VmNetdev, Vec<OwnedFd>)> {
-        // Reuse the id from an earlier start attempt, if there was one.
+        // Reuse the NIC socket id from an earlier attempt to start this VM, if there was one.
         let socket_id =
             socket_id_in(run_directory).unwrap_or_else(berth_node_base::randomness::word);
         discard(&self.directory, &socket_id);
@@ -80,8 +81,9 @@ impl NicSockets {
             let switch = format!("/{NICS}/{socket_id}.switch");
             return Ok((VmNetdev::Switch { machine, switch }, Vec::new()));
         }
-        // Address the switch's socket through a directory descriptor. QEMU resolves the path for
-        // every frame, and QEMU's working directory may have been removed by then.
+        // Give QEMU a path to the switch's socket that goes through an inherited directory
+        // descriptor. A relative path would not do: QEMU resolves the path for every frame, and its
+        // working directory may have been removed by then.
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let open = move_to_high_fd(rustix::fs::open(&self.directory, flags, Mode::empty())?)?;
         let switch = format!("/proc/self/fd/{}/{socket_id}.switch", open.as_raw_fd());

@@ -34,7 +34,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
 
-/// Name of the symlink, in the run directory, to the directory that holds the VM's scratch images.
+/// Name of a symlink in the run directory. It points to the datastore directory for the VM's
+/// scratch images, which preserve overwritten data while a volume is backed up.
 const SPOOL: &str = "spool";
 /// Interval between progress reports of a mirror job.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -45,7 +46,8 @@ pub struct QemuDisk {
     pub run_directory: PathBuf,
     /// The volume's serial number.
     pub serial: String,
-    /// Held while starting the process's NBD server, which all of its disks share.
+    /// A lock that is held while starting the QEMU process's NBD server. All disks of the process
+    /// share that server and this lock.
     pub server: Arc<Mutex<()>>,
     pub process: DiskOwnerProcess,
 }
@@ -149,9 +151,10 @@ impl OpenDisk for QemuDisk {
             let path = self.monitor.pass_file(&copy, file).await?;
             let content = command_line::volumes::content_of(&copy, true, path.as_ref(), direct);
             self.monitor.execute("blockdev-add", content).await?;
-            // A volume has no backing file and the copy is empty, so `sync=top` copies everything.
-            // `sync=full` would first zero the copy, which blocks guest writes. QEMU 7.2 then also
-            // forgets the writes in flight, and may overwrite them in the copy with older data.
+            // A volume has no backing file and the target disk is empty, so `sync=top` copies
+            // everything. `sync=full` would first zero the target, which blocks guest writes. After
+            // zeroing, QEMU 7.2 also forgets the guest writes in flight, and may overwrite them in
+            // the target with older data.
             let arguments = json!({
                 "job-id": self.serial, "device": node.name, "target": copy, "sync": "top",
                 "copy-mode": "write-blocking", "auto-dismiss": false,
@@ -188,7 +191,8 @@ impl OpenDisk for QemuDisk {
             Some(MirrorState::Copying) => Err(mirror_failed(None)),
             Some(MirrorState::Over { error }) => Err(mirror_failed(error)),
             None => {
-                // Resume here, because `end_mirror` resumes the guest only if a mirror job exists.
+                // There is no mirror job, so undo the `stop` above. The caller's `end_mirror` would
+                // not, because it resumes the guest only if a mirror job exists.
                 self.monitor.execute("cont", Value::Null).await?;
                 Err(mirror_failed(None))
             }
@@ -213,18 +217,20 @@ impl OpenDisk for QemuDisk {
             }
             let error = MirrorJob::wait_until_concluded(&self.monitor, &self.serial).await?;
             if with_copy && error.is_some() {
-                // Leave the guest paused: further writes would reach only the old disk.
+                // The switch to the copy failed. Leave the guest paused, because further writes
+                // would reach only the original disk and not the copy.
                 return Err(mirror_failed(error));
             }
             crate::disk_links::mirror_ends(&self.run_directory, &self.serial, with_copy);
-            // Dismiss the job last. If the node crashes, the job shows the next node process that
-            // the guest must still be resumed.
+            // Resume the guest before dismissing the mirror job. If the node crashes in between,
+            // the restarted node still finds the job, and so knows to resume the guest.
             if self.monitor.status().await? == "paused" {
                 self.monitor.execute("cont", Value::Null).await?;
             }
             self.monitor.execute("job-dismiss", json!({ "id": self.serial })).await?;
         }
-        // Clear the record of a mirror whose job never started.
+        // Remove the symlink that shows the keeper the mirror's target disk. It is still there if
+        // the mirror job failed to start.
         crate::disk_links::mirror_ends(&self.run_directory, &self.serial, false);
         let other = self.node().await?.copy(&self.serial);
         block_node::end(&self.monitor, &other).await?;
@@ -259,8 +265,9 @@ impl QemuDisk {
         Ok(())
     }
 
-    /// Returns the transaction actions that start the dirty bitmap `mark` afresh, and that copy the
-    /// changes since `base` into the disabled (non-recording) [`SINCE`] bitmap.
+    /// Returns the QMP transaction actions that reset or create the dirty bitmap `mark`. If `base`
+    /// is given, they first copy that bitmap into the non-recording [`SINCE`] bitmap, which an
+    /// incremental backup reads.
     async fn dirty_bitmap(
         &self,
         node: &BlockNode,
@@ -278,7 +285,8 @@ impl QemuDisk {
             actions.push(action("block-dirty-bitmap-merge", merge));
         }
         if node.bitmaps.get(mark) == Some(&true) {
-            // Clear the bitmap instead of recreating it, because it may also be `base`.
+            // Clear the existing dirty bitmap inside the transaction instead of removing it now and
+            // recreating it. It may also be `base`, which the transaction must copy first.
             let clear = json!({ "node": node.name, "name": mark });
             actions.push(action("block-dirty-bitmap-clear", clear));
         } else {
@@ -307,8 +315,9 @@ impl QemuDisk {
         removed.map_err(LaunchError::io("remove", &path))?;
         let add = async {
             let path = self.monitor.pass_file(name, file).await?;
-            // Use the page cache, because a guest write waits while the old data is copied to the
-            // scratch image.
+            // Write the backup's scratch image through the page cache, which is faster than direct
+            // I/O. Each guest write waits until the data that it overwrites has been saved to that
+            // image.
             let mut content = command_line::volumes::content_of(name, true, path.as_ref(), false);
             content["backing"] = node.name.as_str().into();
             self.monitor.execute("blockdev-add", content).await
@@ -332,7 +341,8 @@ impl QemuDisk {
                 commands.push(QmpCommand::getfd(sockets::EXPORT, listener));
                 json!({ "type": "fd", "data": { "str": sockets::EXPORT } })
             }
-            // The daemon's working directory is its run directory, so a relative path works.
+            // The storage daemon's working directory is its run directory, so it can bind the NBD
+            // socket by a relative path.
             DiskOwnerProcess::Daemon(_) => {
                 json!({ "type": "unix", "data": { "path": sockets::EXPORT } })
             }
@@ -362,7 +372,8 @@ impl QemuDisk {
         Ok(())
     }
 
-    /// Closes the fd sets of deleted block nodes. A storage daemon is never passed descriptors.
+    /// Removes the QEMU fd sets that held the files of this disk's deleted block nodes. Does
+    /// nothing for a storage daemon, which is never passed file descriptors.
     async fn release(&self) -> Result<(), MonitorError> {
         match self.process {
             DiskOwnerProcess::Machine { .. } => {

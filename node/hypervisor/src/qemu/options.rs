@@ -26,7 +26,8 @@ pub struct QemuOptions {
     pub state_directory: PathBuf,
     pub accelerator: AcceleratorChoice,
     pub user_network: UserNetwork,
-    /// Whether networked VMs use kernel-connected tap devices instead of sockets to the switch.
+    /// Whether a VM's NIC is backed by a tap device, whose frames the host kernel forwards, instead
+    /// of by a socket to berth's switch process.
     pub taps: bool,
     pub deadlines: Deadlines,
     /// Maximum size of the output log of one run.

@@ -21,8 +21,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-/// Minimum probe timeout. Under KVM, the guest agent responds in well under one second. A longer
-/// boot deadline extends the timeout.
+/// Minimum timeout for the test guest to boot. Under KVM, its agent responds in well under one
+/// second. If a twelfth of the node's boot timeout is longer, that is used instead.
 const TIMEOUT: Duration = Duration::from_secs(5);
 const FILE: &str = "accelerator.json";
 /// Number of failed probes after which KVM is considered broken.
@@ -39,7 +39,7 @@ struct KvmProbeResult {
     failures: u32,
 }
 
-/// The conditions that a cached result depends on.
+/// The host boot, QEMU, guest kernel and guest agent for which a cached KVM probe result is valid.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct KvmProbeKey {
     boot_id: String,
@@ -60,8 +60,9 @@ impl KvmProbeResult {
         KvmProbeResult { grounds: key, accelerator: Accelerator::Tcg, failures }
     }
 
-    /// Returns the cached accelerator if it is final and valid for the given key, or `None` if a
-    /// probe is needed.
+    /// Returns the accelerator that earlier probes settled on: KVM after one success, TCG after
+    /// `FAILURES_MAX` failures. Returns `None` if another probe is needed, or if the result was
+    /// cached under a different `key`.
     fn decided(&self, key: &KvmProbeKey) -> Option<Accelerator> {
         let is_final = self.accelerator == Accelerator::Kvm || self.failures >= FAILURES_MAX;
         (is_final && self.grounds == *key).then_some(self.accelerator)
@@ -100,7 +101,8 @@ pub async fn accelerator(
             let works = boots_under_kvm(options, machine, jail).await;
             let result = KvmProbeResult::next(previous, key, works);
             if let Err(error) = write_cached(&file, &result) {
-                // Not fatal: the next node start repeats the probe, which takes a few seconds.
+                // Only warn: without the cached result, the node repeats the KVM probe at its next
+                // start, which takes a few seconds.
                 tracing::warn!(file = %file.display(), %error,
                     "cannot cache the result of the KVM probe");
             }

@@ -34,7 +34,8 @@ const AUTOGROUP_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// OOM score adjustment that makes the kernel kill a spare before all other processes.
 const OOM_SCORE_ADJUST: &str = "1000";
 
-/// Codes with which the child reports to the parent which pre-exec step failed.
+/// `JOIN`, `BIND` and `UNSHARE` are the codes by which the forked child reports which step before
+/// `exec` failed: joining the cgroup, setting the CPU affinity, or unsharing namespaces.
 const JOIN: u8 = 1;
 const BIND: u8 = 2;
 const UNSHARE: u8 = 3;
@@ -70,15 +71,17 @@ impl From<rustix::io::Errno> for SpawnError {
     }
 }
 
-/// Appends the name on the process's command line to the pid file. Needed if that name differs from
-/// the run's name, as it does for a spare.
+/// Appends `name`, the VM name on QEMU's command line, to the pid file. [`find`] needs it to
+/// recognize a spare VM, which was started under a different name than the run it is later assigned
+/// to.
 pub fn name(run_directory: &Path, name: &str) -> io::Result<()> {
     let mut file = File::options().append(true).open(run_directory.join(PID_FILE))?;
     file.write_all(format!("\n{name}\n").as_bytes())
 }
 
-/// Duplicates a descriptor to a high number, for a hypervisor to inherit. The numbers that the
-/// hypervisor opens at startup then do not depend on which files the node has open.
+/// Duplicates a descriptor to a high number, for a hypervisor to inherit. The files that the
+/// hypervisor opens at startup then always get the same low descriptor numbers, whichever files the
+/// node has open.
 pub fn move_to_high_fd(file: impl std::os::fd::AsFd) -> io::Result<OwnedFd> {
     const LOWEST: i32 = 64;
     Ok(rustix::io::fcntl_dupfd_cloexec(file, LOWEST)?)
@@ -169,7 +172,8 @@ pub fn spawn(
             Ok(_) | Err(_) => SpawnError::Io(error),
         }
     })?;
-    // Wait through a pidfd rather than by pid, in the same way as for an adopted process.
+    // Track the child through a pidfd instead of the `Child` handle, so that the same code also
+    // works for a QEMU process adopted after a node restart.
     let process = QemuProcess::open(child.id())?;
     // QEMU must not inherit the node's protection from the OOM killer. Raising the score needs no
     // privilege, and fails only if the process has exited.
@@ -181,7 +185,8 @@ pub fn spawn(
 /// that it executes.
 fn keep_only(rights: CapabilitySet) -> rustix::io::Result<()> {
     rustix::thread::set_no_new_privs(true)?;
-    // A non-root node may lack some of the capabilities, and passes on only inheritable ones.
+    // Keep only the capabilities that this process has, because a non-root node may lack some of
+    // `rights`. Mark them inheritable too, or a non-root process would lose them at `exec`.
     let kept = capabilities(None)?.permitted & rights;
     let sets = CapabilitySets { effective: kept, permitted: kept, inheritable: kept };
     rustix::thread::set_capabilities(None, sets)
@@ -202,7 +207,8 @@ pub fn end_found(run_directory: &Path, name: &str) -> io::Result<bool> {
         Ok(()) | Err(rustix::io::Errno::SRCH) => {}
         Err(error) => return Err(error.into()),
     }
-    // Fails for an adopted process, which init reaps instead.
+    // Reap the process. This fails harmlessly if an earlier node process started it: init is then
+    // its parent and reaps it.
     let _ = rustix::process::waitid(WaitId::PidFd(handle.as_fd()), WaitIdOptions::EXITED);
     Ok(true)
 }
@@ -221,9 +227,11 @@ pub fn found(run_directory: &Path, name: &str) -> io::Result<Option<(u32, OwnedF
     let Some(pid) = lines.next().and_then(|line| line.parse::<u32>().ok()) else {
         return Ok(None);
     };
-    // A spare keeps the name under which it was created.
+    // If the pid file has a third line, the VM was started as a spare, and that line is the name on
+    // its command line.
     let name = lines.next().unwrap_or(name);
-    // Open the pidfd before checking the name, so that pid reuse cannot go unnoticed.
+    // Open the pidfd before checking the process's command line. In the other order, the pid could
+    // be reused in between, and the pidfd would refer to an unrelated process.
     let handle = match open_pidfd(pid) {
         Ok(handle) => handle,
         // `EINVAL` and `ENOENT` mean that the process is being reaped, or that a thread has reused
@@ -249,12 +257,14 @@ impl QemuProcess {
 
     /// Waits for the process to exit, and reaps it if it is a child of this process.
     pub async fn ended(&self) {
-        // This fails only if the runtime is shutting down.
+        // Waiting for the pidfd to become readable fails only if the async runtime is shutting
+        // down.
         if let Ok(mut ready) = self.handle.readable().await {
             ready.retain_ready();
         }
         let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG;
-        // Fails for an adopted process, which init reaps instead.
+        // Reap the process. This fails harmlessly if an earlier node process started it: init is
+        // then its parent and reaps it.
         let _ = rustix::process::waitid(WaitId::PidFd(self.handle.get_ref().as_fd()), options);
     }
 
@@ -275,7 +285,8 @@ impl QemuProcess {
 
     /// Restores the process's normal priority.
     pub async fn stop_yielding(&self) -> io::Result<()> {
-        // The kernel limits unprivileged autogroup changes to ten per second, system-wide.
+        // Retry on `EAGAIN`: the kernel allows unprivileged processes only ten changes of an
+        // autogroup's nice value per second, system-wide.
         while let Err(error) = self.set_nice(0) {
             if error.kind() != io::ErrorKind::WouldBlock {
                 return Err(error);
@@ -289,8 +300,8 @@ impl QemuProcess {
     /// thread's nice value applies only within its own session.
     fn set_nice(&self, nice: i32) -> io::Result<()> {
         use io::ErrorKind::{InvalidInput, NotFound, PermissionDenied};
-        // Change the threads only with `CAP_SYS_NICE`, which is needed to restore their priority
-        // later.
+        // Change the threads' nice values only if this process has `CAP_SYS_NICE`. Without it, a
+        // lowered priority could not be restored later.
         if capabilities(None)?.effective.contains(CapabilitySet::SYS_NICE) {
             for thread in fs::read_dir(format!("/proc/{}/task", self.pid))? {
                 let name = thread?.file_name();
@@ -302,8 +313,8 @@ impl QemuProcess {
         }
         let session = File::options().write(true).open(session(self.pid));
         match session.and_then(|mut session| session.write_all(nice.to_string().as_bytes())) {
-            // Autogroups are unavailable or not writable, so the session's priority was never
-            // lowered.
+            // Not an error: if the kernel has no autogroups or the autogroup file is not writable,
+            // the session's priority was never lowered and needs no restoring.
             Err(error) if [InvalidInput, NotFound, PermissionDenied].contains(&error.kind()) => {
                 Ok(())
             }

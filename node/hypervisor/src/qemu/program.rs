@@ -68,7 +68,8 @@ pub fn last_lines_of(path: &Path, count: usize) -> String {
         Ok(tail)
     };
     let tail = read().unwrap_or_default();
-    // Skip a line that the storage daemon prints at every start, because it never explains an exit.
+    // Omit the "waiting for connection" line from the error text. The storage daemon prints it at
+    // every start, so it never explains a failure.
     let tail = String::from_utf8_lossy(&tail);
     let lines = tail.lines().filter(|line| !line.contains("info: QEMU waiting for connection"));
     last_lines(lines.collect::<Vec<_>>().join("\n").as_bytes(), count)

@@ -66,7 +66,8 @@ impl QmpCommand {
         QmpCommand { name: "getfd".to_owned(), arguments, file: Some(socket.into()) }
     }
 
-    /// Tags an `add-fd` command with the block node that uses the file. See `block_node::release`.
+    /// Tags an `add-fd` command with the name of the block node that uses the file, so that
+    /// `block_node::release` can close the file once that node is deleted.
     pub fn for_block_node(mut self, node: &str) -> QmpCommand {
         self.arguments["opaque"] = node.into();
         self
@@ -106,8 +107,9 @@ pub struct Shutdown {
 }
 
 impl Monitor {
-    /// Connects and negotiates the protocol within `limit`. The command timeout is at least half of
-    /// `limit`, so that it also grows on slow hosts.
+    /// Connects to QEMU's monitor and negotiates QMP within `limit`. Later commands get a timeout
+    /// of at least half of `limit`, so that a host configured with long timeouts also waits longer
+    /// for commands.
     pub async fn connect(run_directory: &Path, limit: Duration) -> Result<Monitor, MonitorError> {
         let greeted = tokio::time::timeout(limit, async {
             let stream = super::sockets::connect(run_directory, super::sockets::MONITOR)
@@ -296,7 +298,8 @@ impl QmpInbox {
     fn dispatch(&mut self, mut line: Value) {
         if let Some(value) = line.get_mut("return") {
             if let Some(response) = self.waiting.pop_front() {
-                // The receiver is gone if the command has timed out.
+                // Ignore a send error, which means that the caller has already timed out waiting
+                // for this response.
                 let _ = response.send(Ok(value.take()));
             }
         } else if let Some(error) = line.get("error") {
@@ -560,7 +563,8 @@ mod parsers {
                     Err(MonitorError::Closed) => return Ok(()),
                     Err(error) => return Err(error),
                 }
-                // Run every response parser, because the response could belong to any command.
+                // Pass the fuzzed QMP response to the parsers of several commands, because QEMU
+                // could send it in reply to any of them.
                 let errors = match response_receiver.try_recv() {
                     Ok(Ok(value)) => {
                         let disks = BlockNode::read(&value, "disk").err();

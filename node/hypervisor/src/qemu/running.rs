@@ -25,22 +25,22 @@ pub const GRACEFUL_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub struct QemuVm {
     process: Arc<QemuProcess>,
-    /// `None` if the last connection attempt failed.
+    /// The connection to QEMU's monitor, or `None` if the last attempt to connect failed.
     monitor: Mutex<Option<Monitor>>,
     run_directory: PathBuf,
     ended: watch::Receiver<Option<ProcessEnd>>,
     image_tool: PathBuf,
     nic_socket_id: Option<String>,
-    /// See [`QemuDisk::server`].
+    /// A lock that is held while starting this QEMU's NBD server. See [`QemuDisk::server`].
     server: Arc<Mutex<()>>,
-    /// Lock held by the thread that checks a failed disk. The check blocks while the disk's NFS
-    /// server hangs.
+    /// Lock held by the thread that checks whether a disk that reported an I/O error is permanently
+    /// unusable. That check blocks while the disk's NFS server hangs.
     disk_check: Arc<Mutex<()>>,
 }
 
 impl QemuVm {
-    /// Must be called on a tokio runtime. Spawns a task that waits for the process to exit, and
-    /// releases `guard` before it reports the exit.
+    /// Wraps a QEMU process. Spawns a tokio task that waits for the process to exit, releases its
+    /// control group (`guard`), and then reports the exit. Must be called on a tokio runtime.
     pub fn new(
         process: QemuProcess,
         monitor: Option<Monitor>,
@@ -50,8 +50,9 @@ impl QemuVm {
         let process = Arc::new(process);
         let (ended_sender, ended) = watch::channel(None);
         tokio::spawn({
-            // Keep only the shutdown receiver, not a monitor clone: QEMU serves one connection at a
-            // time, and a clone would keep it open.
+            // Give the task only the receiver for QEMU's `SHUTDOWN` event. A clone of `Monitor`
+            // would keep the connection open and prevent a reconnect, because QEMU serves one
+            // monitor connection at a time.
             let shutdown_receiver = monitor.as_ref().map(Monitor::shutdown);
             let (process, run_directory) = (process.clone(), run_directory.to_owned());
             async move {
@@ -130,13 +131,14 @@ impl RunningVm for QemuVm {
     }
 
     async fn power_off(&self) {
-        // A frozen QEMU would not respond to `quit`, and would hold its disk locks until the
-        // timeout.
+        // If the keeper has suspended the QEMU process, kill it at once. It would not respond to
+        // `quit`, and would hold its disk locks until the timeout.
         if crate::freezer::is_halted(&self.run_directory, self.process.pid()) {
             return self.cut_power().await;
         }
         let orderly = async {
-            // Ignore the response: either the process exits or the timeout expires.
+            // Ignore the result of `quit`: either QEMU exits, or it is killed after
+            // `GRACEFUL_EXIT_TIMEOUT`.
             if let Ok(monitor) = self.monitor().await {
                 let _ = monitor.execute("quit", serde_json::Value::Null).await;
             }

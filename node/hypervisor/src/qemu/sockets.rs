@@ -31,7 +31,8 @@ pub async fn connect(directory: &Path, name: &str) -> io::Result<UnixStream> {
     UnixStream::connect(short).await
 }
 
-/// Connects to the guest agent of a VM that no node has adopted.
+/// Connects directly to the guest agent of a VM that no running node process manages, as during a
+/// host shutdown.
 pub async fn connect_to_agent(run_directory: &Path) -> io::Result<UnixStream> {
     connect(run_directory, AGENT).await
 }

@@ -17,8 +17,8 @@ use std::time::Duration;
 /// Error text for a process whose CPU affinity could not be set.
 const CPU_PINNING_FAILED: &str = "the process cannot be pinned to the CPUs of its NUMA nodes";
 
-/// Starts QEMU in `run_directory` and waits for its monitor to respond. On failure, no process is
-/// left running. See [`start`] for `files`.
+/// Starts QEMU in `run_directory` and waits for its monitor to respond. QEMU inherits the
+/// descriptors in `files`, as in [`start`]. On failure, no process is left running.
 pub(super) async fn launch(
     program: &Path,
     run_directory: &Path,
@@ -63,8 +63,8 @@ pub(super) async fn start(
         .map_err(|error| spawn_error(error, program, run_directory))?;
     drop(inherited);
     let connected = tokio::select! {
-        // Check for process exit first, because it explains a failure better than the broken
-        // connection.
+        // If QEMU has exited and the monitor connection has failed too, report the exit, which
+        // explains the failure better.
         biased;
         () = process.ended() => Err(None),
         connected = Monitor::connect(run_directory, limit) => connected.map_err(Some),
@@ -87,9 +87,10 @@ pub(super) async fn start(
     }
 }
 
-/// Resumes an adopted VM that is paused. A VM is left paused if the previous node process died just
-/// after assigning a cloned VM to a run, or while moving a volume. In the latter case, guest writes
-/// go to both the old and the new disk until the move continues.
+/// Resumes a paused VM that was adopted after a node restart. The previous node process leaves a VM
+/// paused if it dies just after assigning a spare VM to a run, or while moving a volume to another
+/// disk. Resuming during such a move is safe, because guest writes go to both the old and the new
+/// disk until the move continues.
 pub(super) async fn resume_guest(monitor: &Monitor) {
     if monitor.status().await.is_ok_and(|status| status == "paused")
         && let Err(error) = monitor.execute("cont", serde_json::Value::Null).await
@@ -98,8 +99,8 @@ pub(super) async fn resume_guest(monitor: &Monitor) {
     }
 }
 
-/// Rejects disks that would make QEMU open other files, see [`qcow2`]. An attacker who escaped from
-/// the previous guest may have modified the disk headers.
+/// Rejects a disk whose qcow2 header would make QEMU open other files; see [`qcow2`]. A guest that
+/// compromised the previous QEMU process may have modified the header.
 pub(super) async fn validate_disk_headers(disks: Vec<PathBuf>) -> Result<(), LaunchError> {
     let first = disks.first().cloned().unwrap_or_default();
     let check = move || {
@@ -182,9 +183,9 @@ pub(super) fn detect_numa_error(error: LaunchError, numa: &[u16]) -> LaunchError
     error
 }
 
-/// Converts an error to `DiskInUse` if its text reports a failed image lock. QEMU names the disk
-/// only at startup. For a refused monitor command or a failed helper program, the locked disk is
-/// `disk`.
+/// Converts an error to `DiskInUse` if its text reports that a disk is locked by another process.
+/// QEMU's message names the disk only when QEMU fails at startup. For a refused monitor command or
+/// a failed helper program, the error is attributed to `disk`.
 pub(super) fn in_use(error: LaunchError, disk: &Path) -> LaunchError {
     let message = if let LaunchError::NotStarted { last_words }
     | LaunchError::ProgramFailed { last_words, .. } = &error

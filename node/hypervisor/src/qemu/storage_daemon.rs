@@ -65,8 +65,8 @@ pub async fn open(
     remove(&directory);
     fs::create_dir_all(&directory).map_err(LaunchError::io("make", &directory))?;
     let apart = jail.namespaces_to_unshare(UserNetwork::Restricted, NetworkBackend::None);
-    // Use a unique name, because a dropped daemon may still be exiting in the previous control
-    // group.
+    // Add a random suffix to the control group's name, because the previous storage daemon for this
+    // volume may still be exiting in its own group.
     let group = format!("berth-volume-{name}-{}", berth_node_base::randomness::word());
     let (confinement, guard) = options.confiner.confine_disk_daemon(group, &directory).await?;
     let rights = Some(CapabilitySet::DAC_OVERRIDE);

@@ -27,7 +27,8 @@ async fn measure_once() -> Option<u64> {
     u64::try_from(khz).ok().filter(|khz| (500_000..10_000_000).contains(khz))
 }
 
-/// Samples the TSC and the monotonic clock together, keeping the fastest of ten attempts.
+/// Reads the TSC and the monotonic clock at nearly the same instant. Makes ten attempts and keeps
+/// the quickest, in which the two readings are closest in time.
 #[cfg(target_arch = "x86_64")]
 fn read() -> Option<(u64, Duration)> {
     (0..10)

@@ -14,10 +14,11 @@ pub fn check() -> io::Result<()> {
     opened.map(drop).map_err(|error| io::Error::other(format!("cannot open {DEVICE}: {error}")))
 }
 
-/// Whether this kernel release is at least 6.4. In older kernels, the vhost worker is a kernel
-/// thread, which does not follow a spare into its control group and is not frozen with the VM.
-/// Those kernels may also lack the virtio feature "ring reset", without which a VM cannot migrate
-/// here from a host that does not use vhost-net.
+/// Whether this kernel release is at least 6.4, which berth requires for vhost-net. In older
+/// kernels, the vhost worker is a kernel thread: it is not moved when a spare VM joins its run's
+/// control group, and it keeps running when the VM's control group is frozen. Those kernels may
+/// also lack the virtio feature "ring reset", without which a VM cannot migrate to this host from a
+/// host that does not use vhost-net.
 fn is_supported(release: &str) -> bool {
     let numbers = release.split(['.', '-']).map_while(|number| number.parse::<u32>().ok());
     numbers.ge([6, 4])

@@ -46,7 +46,8 @@ pub async fn make(tools: &DiskTools, disks: &[VolumeDisk]) -> Result<(), LaunchE
 async fn make_one(tools: &DiskTools, disk: &VolumeDisk, path: &Path) -> Result<(), LaunchError> {
     let created = if delta::exists(path).await? { Ok(()) } else { fill(tools, disk, path).await };
     delta::tidy(path, created).await?;
-    // The fleet is about to record that the disk exists, so it must survive a power loss.
+    // Sync the volume's directory, so that the new disk survives a power loss. The cell is about to
+    // record that the disk exists, and will not create it again.
     let directory = disk.directory.clone();
     let sync = move || sync_directory(&directory).map_err(LaunchError::io("write", &directory));
     delta::off_thread(path, sync).await
@@ -55,18 +56,19 @@ async fn make_one(tools: &DiskTools, disk: &VolumeDisk, path: &Path) -> Result<(
 async fn fill(tools: &DiskTools, disk: &VolumeDisk, path: &Path) -> Result<(), LaunchError> {
     let size = disk.volume.size;
     if !size.0.is_power_of_two() {
-        // Cache an empty file system image only for power-of-two sizes, because cached images are
-        // never removed.
+        // Format a disk of this size directly. Preformatted empty disks are cached only for
+        // power-of-two sizes, because the cached files are never removed.
         return delta::make_file_system(tools, path, size, LABEL).await;
     }
-    // The volume's directory is `<datastore>/volumes/<folder>/<id>`.
+    // Go up three levels from the volume's directory, `<datastore>/volumes/<folder>/<id>`, to get
+    // the datastore's root.
     let datastore = disk.directory.ancestors().nth(3).unwrap_or(&disk.directory);
     let blanks = datastore.join("blanks");
     tokio::fs::create_dir_all(&blanks)
         .await
         .map_err(LaunchError::io("create directory", &blanks))?;
-    // The name differs from `volume-<bytes>.qcow2`, because earlier releases cached images with a
-    // `lost+found` under that name.
+    // The cached empty disk has the prefix `empty-`, so that the `volume-<bytes>.qcow2` files of
+    // earlier releases, which contain a `lost+found`, are not reused.
     let blank = blanks.join(format!("empty-{LABEL}-{}.qcow2", size.0));
     if !delta::exists(&blank).await? {
         delta::make_file_system(tools, &blank, size, LABEL).await?;
@@ -98,8 +100,9 @@ pub async fn from_raw(image_tool: &Path, raw: &Path, disk: &Path) -> Result<(), 
     delta::from_raw(image_tool, raw, disk).await
 }
 
-/// Returns the snapshot id to pass to [`revert`]. A name would be ambiguous: QEMU matches ids
-/// first, and names may be numeric too.
+/// Looks up the numeric qcow2 id of the snapshot named `snapshot`, to pass to [`revert`]. Reverting
+/// by name would be ambiguous: QEMU tries the argument as an id first, and a name may be numeric
+/// too.
 pub async fn snapshot_id(
     image_tool: &Path,
     disk: &Path,
@@ -251,7 +254,8 @@ mod tests {
                 }
                 1 => fs::remove_file(&path).unwrap(),
                 2 => fs::rename(&path, partial_path(&path)).unwrap(),
-                // Power failed after the file got its name, but before it had content.
+                // Simulate a power loss after the disk file was named but before its content was
+                // written.
                 3 => fs::write(&path, "").unwrap(),
                 _ => fs::hard_link(&path, partial_path(&path)).unwrap(),
             }
@@ -291,7 +295,8 @@ mod tests {
         let tool = Path::new("qemu-img");
         fs::write(&raw, vec![1_u8; 1 << 20]).unwrap();
         from_raw(tool, &raw, &path).await.unwrap();
-        // The snapshots named "2" and "1" get the ids 1 and 2.
+        // Give each snapshot a name that is the other snapshot's qcow2 id: "2" gets the id 1, and
+        // "1" gets the id 2.
         for (name, size) in [("2", "2M"), ("1", "3M")] {
             let (image, snapshot) = (path.as_os_str(), ["snapshot", "-c", name].map(OsStr::new));
             let arguments = snapshot.into_iter().chain([image]);

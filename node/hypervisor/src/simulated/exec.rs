@@ -15,8 +15,9 @@ const SIGTERM: u8 = 15;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct SimulatedExecs(BTreeMap<u32, Cat>);
 
-/// A simulated `cat`. Like the real agent, it sends output only within its flow-control credit. It
-/// grants stdin credit only for data that it has echoed.
+/// The state of a simulated `cat` exec. Like the real guest agent, it sends only as much output as
+/// the node's flow-control credit allows. It grants the node credit for more stdin only after it
+/// has echoed the earlier input.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Cat {
     held: VecDeque<Vec<u8>>,

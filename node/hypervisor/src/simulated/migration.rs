@@ -1,7 +1,7 @@
-//! Migrates a scripted guest to another hypervisor, which may be in another process.
+//! Migrates a scripted guest to another simulated hypervisor, which may be in another process.
 //!
-//! With a bandwidth limit, the migration takes as long as the VM's memory would, and sends padding
-//! meanwhile.
+//! With a bandwidth limit, the migration takes as long as sending the VM's whole memory would.
+//! Padding bytes are sent during that time.
 
 use super::SimulatedVm;
 use super::guest::{GuestControl, SavedGuest};
@@ -21,8 +21,8 @@ const TICK: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub struct StateTransfer {
     task: AbortHandle,
-    /// Completion time of the transfer. The sender is dropped without a value if the transfer
-    /// fails.
+    /// Receives the time at which the VM state transfer completed. If the transfer fails, the
+    /// channel closes without a value.
     done: watch::Receiver<Option<Timestamp>>,
 }
 

@@ -20,7 +20,8 @@ pub struct SimulatedDisk {
     disks: Arc<Disks>,
     /// Reports the exit of the process that has the disk open.
     ended: watch::Receiver<Option<ProcessEnd>>,
-    /// Releases the disk's lock on close. `None` if a VM has the disk open.
+    /// The sender for `ended`. `close` uses it to report that the simulated storage daemon has
+    /// exited, which releases the disk's lock. `None` if a VM has the disk open.
     closed: Option<watch::Sender<Option<ProcessEnd>>>,
 }
 
@@ -156,7 +157,8 @@ impl DiskExport for SimulatedContent {
         let mut filled = 0;
         while filled < bytes.len() {
             match file.read_at(&mut bytes[filled..], place.start + filled as u64)? {
-                // The file is shorter than the disk.
+                // The file that backs the simulated disk is shorter than the disk, so the rest of
+                // the chunk stays zero.
                 0 => break,
                 count => filled += count,
             }

@@ -1,5 +1,6 @@
-//! Attaches disk contents to an existing VM. Files are passed as open descriptors, because the VM
-//! may have no path to them. Volumes are hot-plugged as new disks.
+//! Attaches disk files to a VM that was restored from a template with placeholder disks. The files
+//! are passed as open descriptors, because the jailed QEMU may be unable to open their paths.
+//! Volumes are hot-plugged as new devices.
 
 use super::super::command_line::{self, Disk};
 use super::super::qmp::{Monitor, QmpCommand};
@@ -19,7 +20,8 @@ pub struct DiskContents<'a> {
     pub delta: &'a Path,
     /// The empty backing file of the delta disk.
     pub blank: &'a Path,
-    /// `false` if the whole delta disk may be lost when the host loses power.
+    /// Whether the delta disk must survive a power loss of the host. If `false`, the whole delta
+    /// disk may be lost.
     pub kept: bool,
     /// QEMU block node names of the base and delta disks.
     pub nodes: [&'static str; 2],
@@ -69,10 +71,11 @@ impl DiskContents<'_> {
     }
 }
 
-/// Hot-plugs volume disks, for which a template has no devices.
+/// Hot-plugs the volume disks into a cloned VM. A template has no devices for volumes, so these are
+/// added too.
 pub async fn plug(monitor: &Monitor, disks: &[VolumeDisk]) -> Result<(), LaunchError> {
-    // Open the disks one at a time: QEMU's error does not name the disk that another process has
-    // locked.
+    // Open the disks one at a time, so that an error can be attributed to one disk. If another
+    // process has locked a disk, QEMU's error does not say which.
     for (disk, number) in disks.iter().zip(FIRST_VOLUME_FDSET..) {
         let file_path = disk.path();
         let (file, direct) = direct_io::open(&file_path, disk.writes).await?;

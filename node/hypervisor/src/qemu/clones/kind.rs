@@ -29,12 +29,12 @@ impl fmt::Display for TemplateKind {
     }
 }
 
-/// Largest VM that shares its template's memory. A shared template keeps every page that any clone
-/// touches, and grows to the size of a whole VM. Larger VMs therefore load a private copy of the
-/// pages in use.
+/// Largest VM memory size at which clones map the template's memory file copy-on-write. That file
+/// keeps every page that any clone touches, so it grows to the VM's full memory size. A larger
+/// clone instead loads a private copy of only the pages that the template uses.
 const SHARED_MAX: Bytes = Bytes::gib(1);
-/// Largest VM that can be cloned. A private copy of a template grows by 1/64 of the VM's memory, so
-/// it exceeds 1 GiB above this size.
+/// Largest memory size of a VM that can be cloned. The private copy of the template that each large
+/// clone loads is about 1/64 of the VM's memory size, so it would exceed 1 GiB above this limit.
 const MEMORY_MAX: Bytes = Bytes::gib(64);
 
 /// The reason a VM boots instead of starting as a clone.
@@ -48,7 +48,8 @@ pub enum ColdBootReason {
     Large,
     /// Cloning is disabled on this node.
     Off,
-    /// The template for the VM's configuration does not exist yet, or has not been verified.
+    /// The template for the VM's configuration does not exist yet, or no test VM has been restored
+    /// from it successfully.
     NoTemplate,
     /// Starting a clone failed.
     Failed,
@@ -83,8 +84,8 @@ impl TemplateKind {
         }
     }
 
-    /// Returns the template kind for VMs with the configuration `kind`, or `None` if they are too
-    /// large to clone.
+    /// Converts the VM configuration `kind` to the key of the matching template. Returns `None` if
+    /// such VMs have too much memory to be cloned.
     pub fn expected(kind: &MachineKind) -> Option<TemplateKind> {
         (kind.memory <= MEMORY_MAX).then(|| TemplateKind {
             vcpus: kind.vcpus,

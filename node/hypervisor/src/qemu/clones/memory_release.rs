@@ -19,7 +19,8 @@ use std::io;
 use std::os::fd::RawFd;
 use std::os::unix::fs::MetadataExt as _;
 
-/// Placeholder that matches no file descriptor.
+/// Used in place of the descriptor number under which QEMU opens a template's memory file, while
+/// that number is unknown. Matches no file descriptor.
 pub const UNKNOWN: RawFd = -1;
 
 /// Whether this node can inspect the open files of its QEMU processes. A root node runs QEMU as

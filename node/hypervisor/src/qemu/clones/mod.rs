@@ -81,8 +81,8 @@ pub struct ClonesOptions {
     pub spares: PathBuf,
     /// Warm pool limits. `None` disables cloning, so every VM boots cold.
     pub limits: Option<PoolLimits>,
-    /// A template kind to prepare before any VM needs it. The CPU model `auto` means the model of
-    /// the last launch, or else the host's CPU level.
+    /// A VM configuration for which to prepare a template before any VM needs it. A CPU model of
+    /// `auto` means the model of the last VM launched, or else the host's CPU level.
     pub usual: Option<TemplateKind>,
     pub metrics: CloneMetrics,
 }
@@ -94,13 +94,15 @@ pub struct Clones {
     limits: Option<PoolLimits>,
     metrics: CloneMetrics,
     pools: Mutex<BTreeMap<TemplateKind, KindPool>>,
-    /// Notified when a pool changes.
+    /// Wakes the pool manager task when the demand for templates or spare VMs has changed.
     changed: Notify,
-    /// Notified after each task of the pool manager.
+    /// Notified each time the pool manager finishes a step, such as creating a template. Wakes the
+    /// VM starts that wait for a template.
     task_done: Notify,
     /// Counts VM starts in progress: each start holds a clone of this guard.
     starts: StartGuard,
-    /// Set when VM starts overlap, and cleared once no start is in progress.
+    /// Set when VM starts overlap, and cleared once no start is in progress. While it is set, the
+    /// warm pool is not refilled.
     in_burst: AtomicBool,
     /// `true` while the pool manager has no work left.
     settled: watch::Sender<bool>,
@@ -180,8 +182,9 @@ impl Clones {
         Ok(clones)
     }
 
-    /// Counts a start as in progress, and waits up to `timeout` for its template. Creating a
-    /// template costs little more than one cold boot.
+    /// Counts a VM start as in progress, and waits up to `timeout` for the template from which the
+    /// VM can be cloned. Waiting pays off because creating a template takes little longer than one
+    /// cold boot.
     pub async fn begin_start(&self, plan: &LaunchPlan, timeout: Duration) -> StartGuard {
         self.in_burst.fetch_or(self.starts.others() > 0, Relaxed);
         let guard = self.starts.clone();
@@ -202,8 +205,8 @@ impl Clones {
         }
     }
 
-    /// Starts the VM of `plan` as a clone, or returns the reason why it must boot cold. The outer
-    /// error means that a cold boot would fail too.
+    /// Starts the VM of `plan` as a clone of a template. `Ok(Err(reason))` means that the VM must
+    /// boot cold instead. `Err` is a failure that a cold boot would hit too.
     pub async fn start(
         &self,
         plan: &LaunchPlan,
@@ -234,8 +237,8 @@ impl Clones {
         })
     }
 
-    /// Schedules the creation of a template and spares for `kind`, unless that would evict another
-    /// template.
+    /// Schedules the creation of a template and spare VMs for the VM configuration `kind`. Does
+    /// nothing if the node already keeps its maximum number of templates.
     pub fn expect_kind(&self, kind: &MachineKind) {
         let Some(kind) = TemplateKind::expected(kind).filter(|_| self.limits.is_some()) else {
             return;
@@ -252,7 +255,8 @@ impl Clones {
 
     /// Waits until the pool manager has no more templates or spares to create.
     pub async fn stocked(&self) {
-        // Cannot fail: `self` owns the sender.
+        // `wait_for` fails only if the watch channel's sender is dropped, and `self` owns that
+        // sender.
         let _ = self.settled.subscribe().wait_for(|settled| *settled).await;
     }
 
@@ -337,8 +341,8 @@ impl CloneFactory {
     }
 }
 
-/// Migration capabilities for templates: leave shared memory out of the saved state, and report
-/// progress through events.
+/// Returns the QEMU migration capabilities used to save and restore templates: omit file-backed
+/// shared guest memory from the saved state, and report progress through QMP events.
 fn capabilities() -> serde_json::Value {
     let on = |name: &str| json!({ "capability": name, "state": true });
     json!({ "capabilities": [on("x-ignore-shared"), on("events")] })

@@ -49,8 +49,9 @@ impl KindPool {
         }
     }
 
-    /// Records a start, and returns the template and, if requested, a spare. An unverified template
-    /// is withheld, so that no start waits for a guest that never responds.
+    /// Records a VM start, and returns the template and, if requested, a spare. The template is
+    /// withheld until a test VM restored from it has completed its warm-up, so that a faulty
+    /// template cannot make a container start hang.
     pub fn take(&mut self, spare: bool) -> (Option<Template>, Option<Spare>) {
         self.last_used = Instant::now();
         self.start_times.push_back(self.last_used);
@@ -65,13 +66,15 @@ impl KindPool {
         self.last_used = Instant::now();
     }
 
-    /// Whether the pool manager is about to create or check the template.
+    /// Whether the pool's template still has to be created or verified with a test VM, and no
+    /// recent failure is delaying that.
     fn is_pending(&self) -> bool {
         !self.verified && !self.is_backing_off()
     }
 
-    /// Whether this pool's template is being prepared or is next in line among the pools in `all`,
-    /// and has not failed before.
+    /// Whether a VM start should wait for this pool's template instead of booting cold. True if the
+    /// template is being prepared or is next in line among the pools in `all`, and the last attempt
+    /// to prepare it did not fail.
     pub fn is_worth_waiting_for<'a>(&self, all: impl Iterator<Item = &'a KindPool>) -> bool {
         let ahead = all.filter(|other| other.is_pending() && other.priority() > self.priority());
         !self.verified && self.last_failure.is_none() && ahead.count() < 2
@@ -141,8 +144,8 @@ impl Clones {
             let kind = kind.clone();
             return pools.remove(&kind).map(|kind_pool| PoolTask::End(kind_pool.spares));
         }
-        // VM starts may be waiting for a pending template, so prepare it first, even if the warm
-        // pool is full.
+        // Create or verify missing templates before anything else, even if the warm pool is full,
+        // because VM starts may be waiting for them.
         let pending = pools.iter().filter(|(_, pool)| pool.is_pending());
         if let Some((kind, pool)) = pending.max_by_key(|(_, it)| it.priority()) {
             return Some(match pool.template.clone() {
@@ -199,8 +202,8 @@ impl Clones {
         };
         let took = started_at.elapsed();
         let mut pools = self.lock_pools();
-        // The node is shutting down, or the pool of this template kind was evicted. Dropping the
-        // task's result kills the VM that the task created.
+        // The pool is gone if the node is shutting down or the template was evicted in the
+        // meantime. Returning drops `result`, which kills any spare VM that was just created.
         let Some(pool) = pools.get_mut(&kind) else { return };
         match result {
             Ok((what, template, spare)) => {

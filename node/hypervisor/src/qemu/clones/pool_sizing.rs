@@ -1,10 +1,10 @@
 //! Decides how many spare VMs to keep for each template kind (VM configuration). Pure.
 //!
-//! The target is the number of VMs started within the last [`WINDOW`], on the assumption that
-//! demand repeats. A template kind in use has at least [`PoolLimits::idle`] spares. Existing spares
-//! are kept until another template kind needs the capacity, or until their own has not been
-//! requested for [`USAGE_RETENTION`], because bursts tend to recur. All spares together use at most
-//! a fixed fraction of the memory that would be free without them.
+//! A kind's target number of spares is the number of its VMs started within the last [`WINDOW`], on
+//! the assumption that demand repeats, and at least [`PoolLimits::idle`] while the kind is in use.
+//! Bursts tend to recur, so spares above the target are kept until another kind needs the capacity,
+//! or until no VM of their kind has been requested for [`USAGE_RETENTION`]. All spares together use
+//! at most a fixed fraction of the memory that would be free without them.
 
 use berth_model::Bytes;
 use std::time::Duration;
@@ -12,7 +12,8 @@ use std::time::Duration;
 pub const WINDOW: Duration = Duration::from_secs(60);
 pub const USAGE_RETENTION: Duration = Duration::from_secs(600);
 /// Period after a VM start during which no spare is created, unless the template kind has no spare
-/// ready. A new QEMU process yields the CPU to other processes only once its monitor responds.
+/// ready. A new spare would compete with the starting VM for CPU, because its priority is lowered
+/// only once its QEMU monitor responds.
 pub const QUIET_PERIOD: Duration = Duration::from_millis(250);
 /// If each spare VM of a template kind uses more memory than this, only one such spare is kept.
 const SMALL_SPARE_COST_MAX: Bytes = Bytes::mib(64);
@@ -20,7 +21,8 @@ const SMALL_SPARE_COST_MAX: Bytes = Bytes::mib(64);
 /// where N is this divisor.
 const CREATE_LIMIT_DIVISOR: u64 = 4;
 /// Spare VMs are stopped when they use more than 1/N of the memory that would be free without them,
-/// where N is this divisor. The gap to the creation limit prevents flapping.
+/// where N is this divisor. It is smaller than `CREATE_LIMIT_DIVISOR`, so that spares are not
+/// alternately created and stopped.
 const STOP_LIMIT_DIVISOR: u64 = 3;
 
 /// The operator's limits on the warm pool.
@@ -56,13 +58,14 @@ impl KindUsage {
     }
 }
 
-/// The next change to the warm pool. A variant's number is the index of the template kind to
-/// change.
+/// The next change to the warm pool. The payload of `Make` and `End` is an index into the `usages`
+/// passed to [`step`], and selects the template kind that gains or loses a spare VM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PoolStep {
     Make(usize),
     End(usize),
-    /// A spare is needed, but its creation must wait for a quiet period without starts.
+    /// Another spare VM is needed, but is not created until no VM has been started for
+    /// [`QUIET_PERIOD`].
     Wait,
     Nothing,
 }
@@ -161,7 +164,8 @@ mod tests {
     fn pool_respects_count_and_memory_limits() {
         assert_eq!(check(&[used(6, 50)]), PoolStep::Nothing);
         assert_eq!(step(&[used(3, 50)], LIMITS, Bytes::mib(100)), PoolStep::End(0));
-        // Three spares use 192 MiB.
+        // The three existing spares use 192 MiB, which is a third of the total of spare and free
+        // memory when 384 MiB is free.
         assert_eq!(step(&[used(3, 50)], LIMITS, Bytes::mib(383)), PoolStep::End(0));
         assert_eq!(step(&[used(3, 50)], LIMITS, Bytes::mib(384)), PoolStep::Nothing);
         assert_eq!(step(&[used(3, 50)], LIMITS, Bytes::mib(831)), PoolStep::Nothing);

@@ -32,11 +32,12 @@ use std::time::Duration;
 /// QEMU fd set id of the log file.
 const LOG_FDSET: u32 = 10;
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum time for which a spare is prepared at low priority, so that a constantly busy host still
-/// gets spares.
+/// Maximum time for which a new spare VM is prepared at low CPU priority. It then continues at
+/// normal priority, so that a constantly busy host still gets spares.
 const LOW_PRIORITY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Files that move to the run directory at handover. The pid file moves last.
+/// Files that move from a spare VM's directory to the run directory when the spare is assigned to a
+/// container. The pid file must be last, because its location determines the VM's owner.
 const HANDOVER_FILES: [&str; 6] = [
     sockets::AGENT,
     sockets::MONITOR,
@@ -75,9 +76,9 @@ impl CloneFactory {
         binding: Option<&NumaBinding>,
         purpose: RestorePurpose,
     ) -> Result<Spare, LaunchError> {
-        // The first clone of a template only reveals the file descriptor number under which QEMU
-        // opens the template. The `fallocate` seccomp filter needs that number, so a second attempt
-        // follows.
+        // The seccomp filter that stubs out `fallocate` needs the descriptor number under which
+        // QEMU opens the template's memory file. For a new template that number is unknown, so the
+        // first QEMU process only reveals it and returns `None`, and a second is spawned.
         let spare = match self.spawn_incoming(kind, template, binding).await? {
             Some(spawned) => spawned,
             None => self.spawn_incoming(kind, template, binding).await?.ok_or_else(|| {
@@ -101,8 +102,9 @@ impl CloneFactory {
         }
     }
 
-    /// Starts a QEMU process that waits for incoming state. Kills it and returns `None` if its
-    /// `fallocate` filter does not match the template's descriptor.
+    /// Starts a QEMU process that waits to load the template's state. Kills the process and returns
+    /// `None` if it opened the template's memory file under a different descriptor number than its
+    /// `fallocate` seccomp filter expects.
     async fn spawn_incoming(
         &self,
         kind: &TemplateKind,
@@ -203,8 +205,9 @@ impl CloneFactory {
         ];
         spare.monitor.execute_all(commands).await.map_err(LaunchError::Monitor)?;
         let write = async {
-            // QEMU may close the socket before the last bytes, which it does not need. The monitor
-            // reports the outcome.
+            // Ignore write errors: QEMU may close the socket without reading the last bytes of the
+            // template's state, which it does not need. The QEMU monitor reports whether the
+            // restore succeeded.
             let _ = tokio::io::copy_buf(&mut state, &mut stream).await;
             std::future::pending().await
         };
@@ -276,7 +279,8 @@ impl Spare {
             fs::rename(directory.path.join(file), &target)
                 .map_err(LaunchError::io("move", &target))?;
         }
-        // From here on, the VM can be adopted from its run directory.
+        // The pid file is in the run directory, so a restarted node would adopt this VM instead of
+        // killing it as a spare. Resume the guest.
         monitor.execute("cont", json!(null)).await.map(drop).map_err(LaunchError::Monitor)
     }
 

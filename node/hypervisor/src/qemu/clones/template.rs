@@ -34,7 +34,8 @@ use std::sync::atomic::AtomicI32;
 use std::time::Duration;
 use tokio::io::{BufReader, copy_buf};
 
-/// Layout version. Increment it when the virtual hardware of a template kind changes.
+/// Version of the virtual hardware that templates are built with. Increment it when that hardware
+/// changes, so that existing templates are not reused.
 const LAYOUT_VERSION: u32 = 2;
 const KIND_FILE: &str = "kind.json";
 const MEMORY_FILE: &str = "memory";
@@ -49,9 +50,11 @@ pub struct Template {
     /// Guest memory in a sealed memfd: readable through any open descriptor, and permanently
     /// write-protected.
     memory: Option<Arc<fs::File>>,
-    /// The saved VM state, apart from shared memory.
+    /// The file with the template VM's saved state. It excludes guest memory if clones map that
+    /// from `memory`.
     state: Arc<fs::File>,
-    /// The descriptor under which the latest clone's QEMU opened `memory`. See [`memory_release`].
+    /// The file descriptor number under which the latest clone's QEMU opened `memory`. The next
+    /// clone's seccomp filter uses this number; see [`memory_release`].
     pub memory_number: Arc<AtomicI32>,
 }
 
@@ -178,8 +181,8 @@ fn prune(templates: &Path) {
     }
 }
 
-/// Returns the template kinds of all templates on disk, and removes the templates whose host
-/// fingerprint differs from `fingerprint`. The result includes the removed templates' kinds.
+/// Returns the VM configurations of all templates on disk, including outdated templates. Also
+/// deletes the outdated templates, whose host fingerprint differs from `fingerprint`.
 pub fn survey(templates: &Path, fingerprint: &str) -> Vec<TemplateKind> {
     let mut kinds = Vec::new();
     for entry in fs::read_dir(templates).into_iter().flatten().flatten() {
@@ -214,7 +217,8 @@ impl CloneFactory {
         let renamed = created.and_then(|()| {
             fs::rename(&staging, &directory).map_err(LaunchError::io("name", &directory))
         });
-        // Clean up after a failure. On success, the directory has been renamed.
+        // Remove the staging directory if the template could not be created. After a success, the
+        // directory was renamed and this does nothing.
         let _ = fs::remove_dir_all(&staging);
         renamed?;
         let template = Template::open(&directory, kind).await;

@@ -24,8 +24,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-/// Minimum warm-up timeout, counted from the VM's start and sized for a busy host. A longer boot
-/// deadline extends it.
+/// Minimum timeout for a warm-up, counted from the VM's start and sized for a busy host. If twice
+/// the node's boot timeout is longer, that is used instead.
 pub const TIMEOUT: Duration = Duration::from_secs(120);
 /// First QEMU fd set id used for the scratch disks.
 const FIRST_SCRATCH_FDSET: u32 = 100;
@@ -102,8 +102,9 @@ impl WarmUpDisks {
 
 /// Exchanges messages with the guest agent until it reports that the warm-up is complete.
 ///
-/// The disks are attached only after the agent is ready. A guest reads each disk's size at boot,
-/// and must see the maximum size of the placeholder disks.
+/// The scratch disks are attached only after the agent is ready. The guest reads each disk's size
+/// once, at boot, and at that time must see the very large placeholder disks, so that any disk
+/// attached later fits.
 async fn run_requests(
     run_directory: &Path,
     monitor: &Monitor,

@@ -1,7 +1,7 @@
 //! The CPU that a guest sees. Pure.
 //!
-//! The features of an x86-64 level must never change, because running guests migrate between berth
-//! releases.
+//! The feature list of each x86-64 level (v2, v3, ...) must never change, because a running guest
+//! can migrate to a host with another berth release and must see the same CPU there.
 
 use berth_model::cluster::cpu::{CpuLevel, split_flags};
 

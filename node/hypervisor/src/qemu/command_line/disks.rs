@@ -7,10 +7,11 @@ use berth_model::guest::{BASE_SERIAL, DELTA_SERIAL};
 use serde_json::{Value, json};
 use std::path::Path;
 
-/// QEMU block node names of the two disks, identical in every container VM.
+/// QEMU block node names of the base disk and the delta disk, identical in every container VM.
 pub const CONTENTS: [(Disk, &str); 2] = [(Disk::Base, "base"), (Disk::Delta, "delta")];
 
-/// One of a container VM's own two disks.
+/// One of the two disks that every container VM has: the read-only base (its image) or the writable
+/// delta.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Disk {
     Base,
@@ -70,7 +71,7 @@ impl Disk {
 }
 
 impl LaunchPlan {
-    /// Returns the blockdev options for one of the VM's two disks.
+    /// Returns the blockdev options for the VM's base disk or delta disk.
     pub fn content(&self, disk: Disk, node: &str) -> Value {
         match disk {
             Disk::Base => disk.content(node, &self.base, true),
@@ -84,9 +85,9 @@ impl LaunchPlan {
     }
 }
 
-/// Returns the blockdev options for a delta disk's backing file. The file is named explicitly,
-/// because an escaped guest could write any path into the qcow2 header, and QEMU would open that
-/// path as root.
+/// Returns the blockdev options for a delta disk's backing file. The file is named explicitly
+/// instead of taken from the delta's qcow2 header: a guest that compromised its QEMU could write
+/// any path into that header, and the next QEMU would open that path as root.
 pub fn blank(file: &Path) -> Value {
     json!({
         "driver": "qcow2", "read-only": true, "backing": null,

@@ -5,8 +5,9 @@ use berth_model::cluster::host::Accelerator;
 
 /// Returns the guest kernel's command line.
 ///
-/// Under TCG, the kernel's calibration loops take most of a second and give wrong results on a busy
-/// host, so the results are passed as parameters. A TCG guest reads the host's TSC directly.
+/// Under TCG, the kernel's timer calibration takes most of a second and gives wrong results on a
+/// busy host, so the TSC frequency and loops per jiffy are passed as parameters. The host's
+/// frequency `tsc_khz` applies, because a TCG guest reads the host's TSC directly.
 pub fn kernel_command_line(accelerator: Accelerator, tsc_khz: Option<u64>) -> String {
     let mut line = String::from("console=ttyS0 quiet panic=-1 8250.nr_uarts=1 audit=0");
     match accelerator {
@@ -17,7 +18,8 @@ pub fn kernel_command_line(accelerator: Accelerator, tsc_khz: Option<u64>) -> St
                  i8042.noaux i8042.nokbd cryptomgr.notests",
             );
             if let Some(khz) = tsc_khz {
-                // A jiffy is 4 ms in this kernel.
+                // `lpj` (loops per jiffy) is the number of TSC ticks per jiffy, and a jiffy is 4 ms
+                // in the guest kernel.
                 line.push_str(&format!(" tsc=reliable tsc_early_khz={khz} lpj={}", khz * 4));
             }
         }
@@ -25,16 +27,16 @@ pub fn kernel_command_line(accelerator: Accelerator, tsc_khz: Option<u64>) -> St
     line
 }
 
-/// Settings for TCG. The translation cache is bounded, because QEMU's default, a quarter of the
-/// guest's memory, is not accounted to any VM. When the cache overflows, it is flushed and all code
-/// is translated again.
+/// Selects the size of the cache in which TCG keeps translated guest code. QEMU's default, a
+/// quarter of the guest's memory, would use host memory that berth does not account to any VM. When
+/// the cache overflows, it is flushed and all code is translated again.
 #[derive(Clone, Copy, Debug)]
 pub enum TcgOptions {
     /// Translation cache size for a cold boot. Boot code is not needed again, and a typical
     /// container's code fits in 32 MiB.
     Boot,
-    /// Translation cache size for a clone. The warm-up deliberately leaves 30 MiB of translated
-    /// code, and the container's own code needs additional space.
+    /// TCG translation cache size for a VM cloned from a template. Its warm-up deliberately leaves
+    /// 30 MiB of translated code in the cache, and the container's own code needs additional space.
     Clone,
     /// Translation cache size for a guest with more than 1 GiB of memory, which is assumed to run
     /// large programs such as Docker Engine.

@@ -37,11 +37,13 @@ use std::path::{Path, PathBuf};
 /// There is no entropy device: the node seeds a guest through its agent.
 const ROOT_PORTS: u32 = 6;
 
-/// Size of the placeholder disks of a template or spare. The guest sees this size at boot, and no
-/// disk attached later exceeds it. File systems use their own recorded size.
+/// Size of the placeholder disks of a template or spare VM. The guest reads this size at boot, so
+/// it must be at least the size of any real disk attached later. A smaller real disk works, because
+/// its file system records its own size.
 const PLACEHOLDER_DISK_SIZE: u64 = 16 << 40;
 
-/// Minimum VM memory that holds the compressed kernel, the decompressed kernel and the initramfs.
+/// Minimum VM memory for booting the compressed kernel. The compressed kernel, the decompressed
+/// kernel and the initramfs must all fit in memory at once.
 const COMPRESSED_KERNEL_MEMORY_MIN: Bytes = Bytes::mib(128);
 
 /// The settings shared by every container VM of a host.
@@ -159,7 +161,8 @@ pub fn probe_arguments(machine: &MachineConfig, listeners: ListenerFds) -> Vec<O
 /// The memory backing of a template or spare.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemoryBacking<'a> {
-    /// A shared mapping of this file, from which clones later start.
+    /// A shared mapping of this file, used by the VM that creates a template. Clones later map the
+    /// memory that it leaves in the file.
     Written(&'a Path),
     /// A private copy-on-write mapping of this file, optionally bound to a NUMA node.
     Read(&'a Path, Option<u16>),
@@ -268,9 +271,11 @@ impl QemuArguments {
         self.flag("-no-reboot");
         self.pair("-display", "none");
         self.pair("-accel", accelerator(machine.accelerator, tcg_options));
-        // With several NUMA nodes, each `-numa` option names its own memory backend instead.
+        // Name a single memory backend for the machine only without guest NUMA. With several NUMA
+        // nodes, each `-numa` option names its own backend.
         let memory = if numa.len() > 1 { "" } else { "memory-backend=ram," };
-        // KSM would let one tenant detect the contents of another's memory.
+        // `mem-merge=off` disables kernel same-page merging (KSM), which would let one tenant
+        // detect the contents of another tenant's memory.
         let devices = "sata=off,smm=off,vmport=off,usb=off,mem-merge=off";
         self.pair("-machine", format!("{},{memory}{devices}", machine.machine_type));
         self.pair("-cpu", cpu::option(cpu_model));
@@ -295,7 +300,8 @@ impl QemuArguments {
     /// `numa` lists the host NUMA nodes to bind memory to. If there are several, the guest gets as
     /// many NUMA nodes, each with a share of the vCPUs and memory.
     fn processors_and_memory(&mut self, vcpus: u64, memory: Bytes, numa: &[u16]) {
-        // Use one socket per vCPU with NUMA, so that no socket spans two nodes.
+        // With several NUMA nodes, give each vCPU its own virtual CPU socket, so that no socket
+        // spans two NUMA nodes.
         self.processors(vcpus, if numa.len() > 1 { vcpus } else { 1 });
         let memory = memory.as_mib();
         self.pair("-m", format!("size={memory}M"));

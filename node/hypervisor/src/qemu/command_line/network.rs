@@ -33,7 +33,8 @@ impl NetworkBackend {
 pub enum VmNetdev {
     None,
     User,
-    /// Paths of the datagram sockets: QEMU binds `machine` and sends to `switch`.
+    /// The NIC is connected to the host's switch by Unix datagram sockets: QEMU binds the path
+    /// `machine` and sends to the path `switch`.
     Switch {
         machine: String,
         switch: String,
@@ -67,7 +68,8 @@ impl QemuArguments {
                 let dgram = json!({
                     "type": "dgram", "id": "nic", "local": socket(machine), "remote": socket(switch),
                 });
-                // The guest sets a MAC address for each network that it joins.
+                // Give the NIC a placeholder MAC address, because the guest sets its own for each
+                // network that it joins.
                 (dgram, UNASSIGNED_MAC)
             }
             VmNetdev::Tap { file } | VmNetdev::VhostTap { file } => {

@@ -137,8 +137,8 @@ fn backing_files_are_explicit_and_never_read_from_image_headers() {
     let [_base, delta, volume] = disks.as_slice() else { panic!("{disks:?}") };
     assert_eq!(delta["backing"]["file"]["filename"], "/d/blanks/ext4-1073741824.qcow2");
     for last in [&delta["backing"], volume] {
-        // An explicit null disables the backing file, whereas a missing key would make QEMU use the
-        // image header.
+        // An explicit null disables the backing file. Without the `backing` key, QEMU would open
+        // the backing file named in the qcow2 header.
         assert_eq!(last.get("backing"), Some(&Value::Null));
     }
 }

@@ -12,9 +12,10 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::path::Path;
 
-/// Index of the first root port used for volumes.
+/// Index of the first PCIe root port that is used for volume disks.
 const FIRST_PORT: usize = 3;
-/// Disks per root port. Each disk is one function of a multifunction PCI device.
+/// Number of volume disks per PCIe root port. Each disk is one function of a multifunction PCI
+/// device.
 const FUNCTIONS: usize = 8;
 
 /// Returns the blockdev options for a volume. `file` is the disk's path or an fd set path. `direct`
@@ -47,8 +48,9 @@ pub fn devices(disks: &[VolumeDisk]) -> impl Iterator<Item = Value> {
             "bus": format!("rp{}", FIRST_PORT + position / FUNCTIONS),
             "addr": format!("0.{}", position % FUNCTIONS), "multifunction": true,
             "serial": serial, "discard": true,
-            // Pause the VM on a write error and retry later: the failed write may have been to a
-            // backup's scratch image.
+            // On a write error, pause the VM so that the write can be retried, instead of failing
+            // it in the guest. The error may come from saving the old data to a running backup's
+            // scratch image, not from the volume.
             "werror": "stop",
         })
     })
@@ -56,9 +58,9 @@ pub fn devices(disks: &[VolumeDisk]) -> impl Iterator<Item = Value> {
 
 /// Returns the `qemu-storage-daemon` arguments that open a volume disk.
 pub fn storage_daemon(disk: &VolumeDisk, direct: bool, listeners: ListenerFds) -> Vec<OsString> {
-    // `wait=on` makes the daemon accept the connection before it creates the monitor. Otherwise two
-    // of its threads race, and about 1 in 200 times on a busy host it sends two greetings or never
-    // responds.
+    // `wait=on` makes the storage daemon accept the monitor connection before it creates the
+    // monitor. Otherwise two of the daemon's threads race, and about 1 in 200 times on a busy host
+    // the daemon sends two QMP greetings or never responds.
     let monitor = format!("socket,id=monitor,fd={},server=on,wait=on", listeners.monitor);
     let content = content(disk, &disk.path(), direct).to_string();
     let arguments = ["--chardev", &monitor, "--monitor", "chardev=monitor", "--blockdev", &content];

@@ -31,8 +31,8 @@ const GROUP_PREFIXES: [&str; 2] = ["berth-", "probe-"];
 const CONTROLLERS: [&str; 2] = ["cpu", "memory"];
 /// The optional controller that limits the number of tasks.
 const PIDS_CONTROLLER: &str = "pids";
-/// The cgroup v1 file that sets a memory entitlement. Recent kernels accept writes to it but ignore
-/// them.
+/// The cgroup v1 file that sets how much memory a VM is entitled to keep when the host is short of
+/// memory. Recent kernels accept writes to it but ignore them.
 const SOFT_LIMIT: &str = "memory.soft_limit_in_bytes";
 
 /// The reason control groups are unavailable for container VMs.
@@ -69,12 +69,14 @@ pub struct Cgroups {
     /// The control group that contains all hypervisor groups of this host.
     base: PathBuf,
     memory: Bytes,
-    /// Names of the limit files that do not work on this host.
+    /// Names of the cgroup files for hard limits that this host's kernel lacks or that the node may
+    /// not write.
     unsupported_limits: Vec<String>,
     members: Mutex<CgroupMembers>,
 }
 
-/// The memory claims of the current control groups, and the values written to their control files.
+/// The memory size, reservation and weights of each hypervisor's control group, and the values last
+/// written to the groups' control files.
 #[derive(Debug, Default)]
 struct CgroupMembers {
     claims: BTreeMap<String, MemoryClaim>,
@@ -87,7 +89,8 @@ struct CgroupMembers {
 pub struct Cgroup {
     name: String,
     pub directories: Vec<PathBuf>,
-    /// `None` if the group is outside the parent group that this node process manages.
+    /// The host's [`Cgroups`] that this group belongs to. `None` for a group that an earlier node
+    /// process created under a different parent group.
     manager: Option<Arc<Cgroups>>,
 }
 
@@ -104,8 +107,8 @@ impl Cgroups {
         let name = format!("berth-{}-{id}", options.host_name);
         let base = options.parent.join(name);
         if let Hierarchy::Separate { pids, .. } = &mut hierarchy {
-            // Permission for the cpu and memory hierarchies does not imply permission for the pids
-            // hierarchy.
+            // With cgroup v1, use the optional pids hierarchy only if a group can be created there.
+            // The node may have write access to the cpu and memory hierarchies but not to pids.
             let own = base.strip_prefix("/").unwrap_or(&base);
             *pids = pids.take().filter(|root| fs::create_dir_all(root.join(own)).is_ok());
         }
@@ -134,7 +137,8 @@ impl Cgroups {
         Ok(groups)
     }
 
-    /// Whether the kernel enforces memory entitlements under memory pressure.
+    /// Whether the kernel honours each VM's computed share of memory when it reclaims memory under
+    /// pressure.
     pub fn enforces_memory_entitlements(&self) -> bool {
         !self.unsupported_limits.iter().any(|name| name == SOFT_LIMIT)
     }
@@ -148,7 +152,7 @@ impl Cgroups {
     ) -> Result<Cgroup, CgroupsError> {
         let mut members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
         let group = self.base.join(name);
-        // The parent group may have been removed externally.
+        // Recreate the parent group of all hypervisors, in case another program has removed it.
         self.make_base()?;
         let directories = self.make_directories(&group)?;
         let cgroup = Cgroup { name: name.to_owned(), directories, manager: Some(self.clone()) };
@@ -171,8 +175,9 @@ impl Cgroups {
         claim: MemoryClaim,
         directories: Vec<PathBuf>,
     ) -> Cgroup {
-        // Accept a subset of this group's directories, because an earlier release may have used
-        // fewer cgroup hierarchies.
+        // Manage the adopted group only if all of its recorded directories are where this node
+        // would create them. Some directories may be missing, because an earlier release may have
+        // used fewer cgroup hierarchies.
         let own = self.directories(name);
         let ours = directories.iter().all(|directory| own.contains(directory));
         if ours {
@@ -226,7 +231,8 @@ impl Cgroups {
                 write(&(file.clone(), missing.join(" ")))?;
             }
             if is_off(PIDS_CONTROLLER) {
-                // The pids controller is optional. The probe detects if it is missing.
+                // Ignore a failure to enable the pids controller, which is optional. `probe` later
+                // detects that the thread limit does not work.
                 let _ = write(&(file, format!("+{PIDS_CONTROLLER}")));
             }
         }
@@ -249,8 +255,8 @@ impl Cgroups {
         Ok(directories)
     }
 
-    /// Writes the hard limits, ignoring failures: an ancestor group may have a lower limit, which
-    /// then applies.
+    /// Writes the hard limits of a hypervisor's group, ignoring failures. A write can fail because
+    /// an ancestor group has a lower limit, and that lower limit then applies.
     fn apply_limits(&self, group: &Path, bounds: &CgroupLimits) {
         let mut values = self.hierarchy.bounds(group, bounds);
         values.retain(|(file, _)| !self.unsupported_limits.iter().any(|name| file.ends_with(name)));
@@ -395,7 +401,7 @@ pub fn remove_all(directories: &[PathBuf]) {
     for directory in directories {
         match fs::remove_dir(directory) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                // The next node process on this host retries the removal.
+                // Only warn: the node retries the removal at its next start.
                 tracing::warn!(group = %directory.display(), %error, "cannot remove control group");
             }
             Ok(()) | Err(_) => {}

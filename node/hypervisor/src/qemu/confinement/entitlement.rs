@@ -12,8 +12,8 @@
 use berth_model::{Bytes, Shares};
 use serde::{Deserialize, Serialize};
 
-/// Number of fractional bits in the fixed-point level (memory per unit of weight) of the
-/// water-filling algorithm.
+/// Number of fractional bits in the fixed-point number for the bytes of memory that a VM gets per
+/// unit of weight (the level in the water-filling algorithm).
 const FRACTION_BITS: u32 = 16;
 /// Default CPU and memory weight.
 const DEFAULT_WEIGHT: u16 = 100;
@@ -52,20 +52,21 @@ impl MemoryClaim {
 /// Divides `memory` among `claims` and returns the entitlements in the same order.
 pub fn entitlements(memory: Bytes, claims: &[MemoryClaim]) -> Vec<Bytes> {
     let total = |level: u128| claims.iter().map(|claim| claim.share_at_level(level)).sum::<u128>();
-    // At the water-filling level `high`, every VM gets its full size, even with the lowest weight.
+    // Choose the upper bound `high` of the search so that, at `high` bytes per unit of weight,
+    // every VM gets its full size even with the lowest weight.
     let largest = claims.iter().map(|claim| claim.size.0).max().unwrap_or(0);
     let (mut low, mut high) = (0, (u128::from(largest) + 1) << FRACTION_BITS);
     let available = u128::from(memory.0);
     if total(high) <= available {
         low = high;
     }
-    // Binary search for the highest water-filling level at which the VMs' total fits in `memory`.
-    // The total is monotonic in the level.
+    // Binary search for the highest number of bytes per unit of weight at which the sum of all VMs'
+    // shares fits in `memory`. The sum grows monotonically with that number.
     while high - low > 1 {
         let middle = low + (high - low) / 2;
         if total(middle) <= available { low = middle } else { high = middle }
     }
-    // A share is at most the claim's size, so it fits in 64 bits.
+    // A VM's share never exceeds its memory size, so the conversion to `u64` cannot fail.
     claims
         .iter()
         .map(|claim| Bytes(u64::try_from(claim.share_at_level(low)).unwrap_or(claim.size.0)))
@@ -85,7 +86,8 @@ mod tests {
     /// Computes entitlements, with `memory` and the results in MiB.
     fn check(memory: u64, claims: &[MemoryClaim]) -> Vec<u64> {
         let shares = entitlements(Bytes::mib(memory), claims);
-        // Round to the nearest MiB: the fixed-point level causes an error of less than 1 MiB.
+        // Round to the nearest MiB, which hides the error of less than 1 MiB from the fixed-point
+        // arithmetic in `entitlements`.
         shares.into_iter().map(|bytes| (bytes.0 + (1 << 19)) >> 20).collect()
     }
 

@@ -113,17 +113,17 @@ impl Hierarchy {
         }
     }
 
-    /// Returns the weight and memory settings for a container VM's group, given its memory
-    /// entitlement.
+    /// Returns the cgroup settings for a container VM's weights and memory. `entitled` is the VM's
+    /// share of the host's memory when memory is scarce.
     pub fn member(&self, group: &Path, claim: &MemoryClaim, entitled: Bytes) -> Vec<CgroupSetting> {
         let weight = u64::from(claim.cpu_weight).clamp(1, WEIGHT_MAX);
         let reservation = claim.reservation.min(claim.size);
         self.values(group, weight, reservation, entitled.max(reservation))
     }
 
-    /// Returns the settings for the parent group of all container VMs. The parent gets the sum of
-    /// their weights and entitlements, so they compete with the rest of the host as if their groups
-    /// were not nested.
+    /// Returns the cgroup settings for the parent group of all container VMs. The parent gets the
+    /// sum of the VMs' weights and memory shares, so that the VMs compete with the host's other
+    /// processes as if their groups were not nested.
     pub fn parent_settings(
         &self,
         group: &Path,
@@ -139,8 +139,8 @@ impl Hierarchy {
             entitled.iter().copied().sum::<Bytes>().max(reserved),
         );
         if let Hierarchy::Separate { .. } = self {
-            // A soft limit on the parent group would make the kernel reclaim memory from all VMs
-            // alike, so omit it.
+            // Omit the cgroup v1 soft limit on the parent group. It would make the kernel reclaim
+            // memory from all VMs alike, ignoring each VM's own soft limit.
             values.retain(|(file, _)| !file.ends_with("memory.soft_limit_in_bytes"));
         }
         values

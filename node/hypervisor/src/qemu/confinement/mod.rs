@@ -46,9 +46,11 @@ const FORMAT: u16 = 1;
 const HEADROOM: Bytes = Bytes::mib(512);
 /// Estimated memory usage of a storage daemon, which opens a disk without a VM.
 const DISK_DAEMON_MEMORY: Bytes = Bytes::mib(64);
-/// CPUs allowed on top of the vCPUs, for disk, network and monitor work.
+/// Number of CPUs that a hypervisor's cgroup may use beyond the VM's vCPU count, for disk, network
+/// and monitor work.
 const EXTRA_CPUS: u64 = 2;
-/// Threads allowed on top of the vCPU threads. QEMU's disk I/O pool alone has 64.
+/// Number of threads that a hypervisor's cgroup may have beyond its vCPU threads. QEMU's disk I/O
+/// pool alone has 64.
 const EXTRA_THREADS: u64 = 256;
 /// The `statfs` file system type of tmpfs.
 const TMPFS_MAGIC: i64 = 0x0102_1994;
@@ -84,7 +86,8 @@ struct GroupRecord {
     claim: MemoryClaim,
 }
 
-/// The resources to release when a process has exited.
+/// A hypervisor process's control group and its counts in the metrics, both to be released when the
+/// process has exited.
 #[derive(Debug, Default)]
 pub struct ConfinementGuard {
     group: Option<Cgroup>,
@@ -103,7 +106,8 @@ pub struct ProcessConfinement {
     pub null_mount: Option<std::ffi::CString>,
     /// Disables transparent huge pages for the process.
     pub small_pages: bool,
-    /// The descriptor on which `fallocate` is stubbed out. See [`super::clones::memory_release`].
+    /// The file descriptor on which a seccomp filter makes `fallocate` succeed without effect: that
+    /// of a clone's template memory. See [`super::clones::memory_release`].
     pub pretended_holes: Option<std::os::fd::RawFd>,
     /// The capabilities that the process keeps, and its bounding set. `None` keeps all of the
     /// node's capabilities.
@@ -255,7 +259,8 @@ impl Confiner {
                     "cannot save a container VM's shares; they revert when the node restarts");
             }
         });
-        // The task does not panic, so it fails only if the runtime is shutting down.
+        // Ignore the join error: the blocking task does not panic, so it fails only if the async
+        // runtime is shutting down.
         let _ = set_shares.await;
     }
 
@@ -272,12 +277,13 @@ impl Confiner {
 }
 
 impl ConfinementGuard {
-    /// Releases the resources. Call this after the process has exited.
+    /// Removes the hypervisor's control group and decrements the gauges that counted it. Call this
+    /// after the hypervisor process has exited.
     pub async fn release(self) {
         self.incremented_gauges.iter().for_each(IntGauge::dec);
         if let Some(group) = self.group {
-            // The task does not panic. If the runtime is shutting down, the next node process
-            // removes the group.
+            // Ignore the join error, which occurs only if the async runtime is shutting down. The
+            // node then removes the control group at its next start.
             let _ = tokio::task::spawn_blocking(move || group.remove()).await;
         }
     }
@@ -298,8 +304,8 @@ pub async fn forget(run_directory: &Path) {
             cgroups::remove_all(&group.directories);
         }
     });
-    // The task does not panic. If the runtime is shutting down, the next node process removes the
-    // group.
+    // Ignore the join error, which occurs only if the async runtime is shutting down. The node then
+    // removes the control group at its next start.
     let _ = forget.await;
 }
 
@@ -346,8 +352,8 @@ fn bounds(size: Bytes, plan: &LaunchPlan) -> CgroupLimits {
     let volumes = plan.volumes.iter().filter(|disk| disk.writes);
     let volumes = volumes.map(|disk| (&disk.directory, disk.volume.size));
     let written = volumes.chain([(&plan.datastore, plan.delta_size)]);
-    // Files on an in-memory file system are charged to the writer's cgroup for as long as they
-    // exist.
+    // Add the sizes of writable disks on tmpfs to the memory limit, because tmpfs files are charged
+    // to the cgroup of the process that wrote them for as long as they exist.
     let in_memory = written.filter(|(directory, _)| {
         rustix::fs::statfs(*directory).is_ok_and(|found| found.f_type == TMPFS_MAGIC)
     });
@@ -360,8 +366,9 @@ fn bounds(size: Bytes, plan: &LaunchPlan) -> CgroupLimits {
     }
 }
 
-/// The kernel's limit on dirty pages. They are charged to the writer and cannot be reclaimed
-/// immediately, so a cgroup with less headroom could run out of memory by writing fast.
+/// Returns the kernel's host-wide limit on dirty page cache. A hypervisor's memory limit must allow
+/// for this much: dirty pages are charged to the writer's cgroup and cannot be reclaimed
+/// immediately, so fast writes could otherwise cause an OOM kill.
 fn dirty_page_limit() -> Bytes {
     let setting = |name| {
         let text = fs::read_to_string(Path::new("/proc/sys/vm").join(name)).ok()?;

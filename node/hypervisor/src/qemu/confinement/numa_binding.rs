@@ -1,11 +1,11 @@
 //! Binds a container VM to NUMA nodes of this host.
 //!
-//! The hypervisor's CPU affinity is set to the CPUs of those nodes before `exec`. The command line
-//! binds the guest's memory. With more than one node, each vCPU is then pinned to its own node, so
-//! the guest's topology matches the host's.
+//! The hypervisor's CPU affinity is set to the CPUs of those NUMA nodes before `exec`. QEMU's
+//! command line binds the guest's memory. With more than one NUMA node, each vCPU is then pinned to
+//! the host NUMA node that backs its guest NUMA node, so the guest's topology matches the host's.
 //!
-//! A node that does not exist, or has no usable CPUs or memory, causes an error with advice. The
-//! nodes are chosen elsewhere.
+//! A NUMA node that does not exist, or has no usable CPUs or memory, causes an error that suggests
+//! a fix. This module does not choose the NUMA nodes.
 
 use super::super::command_line::processors_of_nodes;
 use super::super::qmp::Monitor;
@@ -48,7 +48,7 @@ impl NumaBinding {
         self.nodes.iter().map(|(id, _)| *id).collect()
     }
 
-    /// Returns the CPUs of all bound nodes.
+    /// Returns the host CPUs of all NUMA nodes that the VM is bound to.
     pub fn processors(&self) -> CpuSet {
         union(self.nodes.iter().map(|(_, processors)| processors))
     }

@@ -120,8 +120,8 @@ async fn process_joins_weighted_cgroup_that_is_removed_after_exit() {
     assert!(processors.starts_with("300000"), "{processors}");
     assert_eq!(fixture.gauges.grouped.get(), 1);
 
-    // A second node process on the host does not remove the control group that is in use, and
-    // adopts it.
+    // Simulate a node restart. The new node must adopt the running process's control group instead
+    // of removing it as a leftover.
     let second = Arc::new(Cgroups::open(&fixture.options).unwrap());
     assert!(fixture.exists(&plan));
     let confiner = Confiner::new(Ok(second), None);

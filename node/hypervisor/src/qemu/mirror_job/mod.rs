@@ -15,7 +15,8 @@ use crate::{MIRROR, MonitorError};
 use berth_model::Bytes;
 use serde_json::{Value, json};
 
-/// Maximum data that a mirror job has in flight. A guest write may have to wait for this data.
+/// Maximum amount of data that a mirror job copies at once. Kept small, because a guest write may
+/// have to wait until that data has been copied.
 const BUFFER: Bytes = Bytes::mib(2);
 /// Maximum data in flight for the first mirror job, which overwrites the whole target. Most of its
 /// requests are zero writes without a payload.
@@ -53,9 +54,9 @@ pub fn is_first(job: &str) -> bool {
     job.contains('-')
 }
 
-/// Replaces the first mirror job, which must be ready, with the second, which copies the disk's own
-/// clusters. If this fails or is cancelled, the disk may have no job, and the migration must be
-/// aborted.
+/// Replaces the first mirror job, which has overwritten the whole target and must be in QEMU's
+/// `ready` state, with the second job, which copies the clusters allocated in the disk itself. If
+/// this fails or is cancelled, the disk may have no mirror job, and the migration must be aborted.
 pub async fn advance(monitor: &Monitor, first: &str) -> Result<(), MonitorError> {
     let (target, disk) = first.split_once('-').ok_or_else(|| malformed(first))?;
     let jobs = monitor.execute("query-block-jobs", Value::Null).await?;

@@ -8,8 +8,8 @@ use std::process::Stdio;
 use std::time::Duration;
 use tokio::process::{Child, Command};
 
-/// The QEMU command line for the tests. The source disk is throttled, so a write is always in
-/// flight.
+/// The QEMU command line for the tests. The source disk's I/O is throttled, so that a test write is
+/// always in flight when a mirror job starts.
 const QEMU: &str = "exec qemu-system-x86_64 -nodefaults -display none -S \
     -qmp unix:monitor.sock,server=on,wait=off -object throttle-group,id=slow,x-iops-write=8 \
     -blockdev file,node-name=file,filename=source \

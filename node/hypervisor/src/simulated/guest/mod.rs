@@ -118,10 +118,10 @@ struct Guest {
     endpoint: Endpoint,
     hosts_met: u64,
     status: GuestStatus,
-    /// Outgoing messages that do not fit in the channel yet.
+    /// Messages for the node that do not fit in the channel's send window yet.
     waiting: VecDeque<GuestToHost>,
     log: PathBuf,
-    /// Number of records in the log.
+    /// Number of records written to the container's output log.
     records: u64,
     log_bytes: u64,
     stdin: VecDeque<Vec<u8>>,
@@ -142,13 +142,15 @@ struct Guest {
     health: Option<HealthReport>,
     /// Whether the VM is paused for a migration.
     paused_for_migration: bool,
-    /// Set once the VM has stopped, to whether the guest initiated the stop.
+    /// `None` while the VM runs. After it has stopped, `Some(true)` if the guest itself initiated
+    /// the stop.
     by_guest: Option<bool>,
 }
 
 impl Guest {
-    /// Runs script steps until a step blocks, and returns the duration if that step is a sleep. An
-    /// incoming message restarts the sleep, so scripts are unsuitable for timing measurements.
+    /// Runs script steps until one of them blocks. If that step is a sleep, returns how long to
+    /// sleep. Any message from the node restarts the sleep from its beginning, so scripts are
+    /// unsuitable for timing measurements.
     fn run_script(&mut self) -> Option<Duration> {
         if let Some((until, status)) = self.pending_flush {
             let left = until.saturating_duration_since(Instant::now());
@@ -195,7 +197,8 @@ impl Guest {
     }
 
     async fn flush(&mut self, stream: &mut Option<DuplexStream>) {
-        // A real agent also sends nothing while it flushes a disk.
+        // Send nothing to the node while the simulated guest is unresponsive, paused or flushing
+        // its disk. A real guest agent is also silent during a disk flush.
         if self.mute || self.paused_for_migration || self.pending_flush.is_some() {
             return;
         }
@@ -270,7 +273,8 @@ impl Guest {
                     ..Sample::default()
                 })));
             }
-            // A simulated freeze does not stop the script.
+            // Acknowledge the request to freeze the container's processes, but keep running the
+            // script. Only signals are held back while it is frozen.
             HostToGuest::Freeze { frozen } => {
                 self.paused = frozen;
                 self.send(GuestToHost::Frozen { frozen });
