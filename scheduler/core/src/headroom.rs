@@ -17,7 +17,8 @@ pub struct Capacity {
     /// reserves.
     pub allocatable: Resources,
     pub allocated: Resources,
-    /// `None` for fewer than two hosts, because failover then has no target.
+    /// The capacity left after a host failure. `None` for fewer than two hosts, because failover
+    /// then has no target.
     pub headroom: Option<Headroom>,
 }
 

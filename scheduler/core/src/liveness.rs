@@ -31,9 +31,10 @@ impl Liveness {
         self.last_heartbeat.insert(host, self.now);
     }
 
-    /// Advances time by one tick and returns the hosts whose timeout has expired. A host is
-    /// returned again after each further timeout until it sends a heartbeat or is passed to
-    /// [`Liveness::forget`], because the caller's first report may have been lost.
+    /// Advances time by one tick and returns the hosts whose heartbeat timeout has expired. A host
+    /// is returned again after each further timeout, until it sends a heartbeat or is passed to
+    /// [`Liveness::forget`], because the caller's command that marks it as unresponsive may have
+    /// been lost.
     pub fn tick(&mut self) -> Vec<HostId> {
         self.now += 1;
         let (now, limit) = (self.now, self.silent_after_ticks);

@@ -15,7 +15,7 @@ use berth_model::{
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The projected load of one host.
+/// The load that one host will have once the planner's uncommitted placement decisions are applied.
 pub(crate) struct ProjectedHostLoad {
     pub id: HostId,
     pub load: HostLoad,
@@ -29,7 +29,8 @@ impl Fleet {
         for cluster in self.clusters() {
             if matches!(cluster.policy.admission, Admission::FailoverHosts { .. }) {
                 let policy = ClusterPolicy { admission: Admission::Off, ..cluster.policy.clone() };
-                // Cannot fail: the rest of the policy has already been validated.
+                // `set_policy` cannot fail: this only turns admission control off in a cluster
+                // policy that has already been validated.
                 let _ = fleet.set_policy(self.at_present(), cluster.id, policy, None);
             }
         }
@@ -69,7 +70,8 @@ impl Fleet {
         }
     }
 
-    /// Adds projected usage to endpoints, and projected load to clusters.
+    /// Adds the resources of uncommitted placement decisions to the endpoints' quota usage and to
+    /// the clusters' loads.
     pub(crate) fn project_added_usage<'a>(
         &mut self,
         usage: impl IntoIterator<Item = (&'a EndpointId, &'a Usage)>,

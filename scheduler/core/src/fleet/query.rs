@@ -27,7 +27,7 @@ impl<'a, T> Prefixed<'a, T> {
     }
 }
 
-/// The reservations on each host of one fleet.
+/// An index from each host to its reservations, valid for one state of the fleet.
 #[derive(Debug)]
 pub struct ReservationsByHost<'a> {
     by_row: Vec<Vec<&'a Reservation>>,
@@ -154,8 +154,9 @@ impl Fleet {
         ids.filter_map(move |(_, id)| self.images.get(&(*id, owner))).map(AsRef::as_ref)
     }
 
-    /// Returns `endpoint`'s record of an image, including a removed image that container VMs still
-    /// use. `EndpointId::SYSTEM` falls back to the first owner's record.
+    /// Returns `endpoint`'s record of an image, even if the image was removed and is kept only
+    /// because container VMs still use it. If `EndpointId::SYSTEM` has no record, returns that of
+    /// the first endpoint that has one.
     pub fn image(&self, endpoint: EndpointId, id: ImageId) -> Option<&Image> {
         let own = self.images.get(&(id, endpoint)).map(AsRef::as_ref);
         if own.is_some() || endpoint != EndpointId::SYSTEM {
@@ -270,7 +271,7 @@ impl Fleet {
             .filter(move |held| endpoint == EndpointId::SYSTEM || held.meta.endpoint == endpoint)
     }
 
-    /// The container VM that claims a reservation.
+    /// The container VM that was created to use the reservation `id`, if there is one.
     pub fn claimant(&self, id: ReservationId) -> Option<&ContainerVm> {
         self.container(*self.indexes.claims.get(&id)?)
     }
@@ -321,7 +322,8 @@ impl Fleet {
         self.indexes.loads.get(&cluster).copied().unwrap_or_default()
     }
 
-    /// Networks by name, with the hosts that reach them.
+    /// The names of the external networks (uplinks) that hosts report, each with the hosts that
+    /// reach it.
     pub fn networks(&self) -> BTreeMap<String, BTreeSet<HostId>> {
         let mut networks: BTreeMap<String, BTreeSet<HostId>> = BTreeMap::new();
         for host in self.hosts() {
@@ -375,13 +377,15 @@ impl Fleet {
             .map(|(_, host)| *host)
     }
 
-    /// Log index of the last command that may have freed capacity for a refused container VM.
+    /// Log index of the last command that may have freed capacity. A container VM whose placement
+    /// was refused before this index is worth another attempt.
     pub fn opportunity(&self) -> u64 {
         self.indexes.opportunity
     }
 }
 
-/// `all` for `EndpointId::SYSTEM`, otherwise `own`.
+/// Selects the objects that an endpoint may list: `all` objects for `EndpointId::SYSTEM`, otherwise
+/// the endpoint's `own`.
 pub(super) fn all_or_own<T, All: Iterator<Item = T>>(
     endpoint: EndpointId,
     all: impl FnOnce() -> All,
@@ -396,7 +400,8 @@ fn is_visible_to(vm: &ContainerVm, endpoint: EndpointId) -> bool {
         && !matches!(vm.state, VmState::Removing { .. })
 }
 
-/// Returns the lowest id whose hex form starts with `prefix`, or `None` if the prefix is invalid.
+/// Returns the lowest possible id whose hex form starts with `prefix`, or `None` if the prefix is
+/// invalid.
 fn first_id(prefix: &str) -> Option<[u8; 32]> {
     if prefix.is_empty() || prefix.len() > 64 {
         return None;

@@ -31,7 +31,8 @@ struct ReserveShape {
     spec: Arc<PlacementSpec>,
     checked: Result<(), Rejection>,
     hash: u64,
-    /// The matched rules, cached for the endpoint of the previous item.
+    /// The placement rules that match this spec, cached for the endpoint of the last reservation
+    /// that used the spec.
     matched: Option<(EndpointId, MatchedRules)>,
 }
 
@@ -57,9 +58,9 @@ impl Fleet {
         Ok(Change::Reserved { items: answers })
     }
 
-    /// Returns the keys of replayed requests. A request is a replay if it contains an item whose
-    /// reservation has already ended, because a request that is still in progress sends only its
-    /// unplaced items.
+    /// Returns the idempotency keys of the client requests that `items` replay. An item whose
+    /// reservation has already ended reveals a replay, because a request that is still in progress
+    /// resends only the items that were never placed.
     fn ended_requests(&self, items: &[ReserveItem]) -> BTreeSet<IdempotencyKey> {
         if self.feature_level < FeatureLevel::ENDED_RESERVATIONS {
             return BTreeSet::new();
@@ -301,8 +302,9 @@ impl Fleet {
         if is_usable { Ok(held) } else { Err(Rejection::OtherReservation(id)) }
     }
 
-    /// Whether the reservation covers the demand and satisfies its pins. A reservation without a
-    /// delta disk does not limit the delta disk's size.
+    /// Whether the reservation is large enough for the demand, and is on the host and datastores
+    /// that the demand is pinned to. A reservation without a delta disk does not limit the delta
+    /// disk's size.
     fn is_within(&self, held: &Reservation, demand: &Demand) -> bool {
         let disk = held.place.delta.map_or(Bytes::ZERO, |_| demand.disk);
         let request = AdmissionRequest::create(demand, None);
@@ -311,8 +313,9 @@ impl Fleet {
             && demand.datastore.zip(held.place.delta).is_none_or(|(own, reserved)| own == reserved)
     }
 
-    /// Whether a start on the reserved host needs no more than the reservation has allocated. A
-    /// container VM that was resized since its creation may need more.
+    /// Whether the container VM needs no more CPU and memory than its reservation holds, so that a
+    /// start on the reserved host can take that capacity over. A VM that was resized since its
+    /// creation may need more.
     pub(crate) fn is_takeover(&self, held: &Reservation, demand: &Demand) -> bool {
         let reserved = &held.wish.demand;
         self.feature_level >= FeatureLevel::UNPINNED_RESERVATIONS
@@ -321,8 +324,9 @@ impl Fleet {
             && demand.memory_reservation <= reserved.memory_reservation
     }
 
-    /// Returns the rules to check for a start on the reserved host. Omits the rules under which the
-    /// container VM only replaces its reservation, because their counts do not change.
+    /// Returns the placement rules to check when a container VM starts on the host of its
+    /// reservation. Omits the rules that already count the reservation there, because replacing the
+    /// reservation with the VM does not change their counts.
     pub(crate) fn rules_for_takeover(
         &self,
         held: &Reservation,
@@ -340,7 +344,7 @@ impl Fleet {
     }
 }
 
-/// Whether the `reserved` demand covers the `requested` demand.
+/// Whether the `reserved` demand includes at least the resources of the `requested` demand.
 fn covers(reserved: &Demand, requested: &Demand) -> bool {
     requested.cpu <= reserved.cpu
         && requested.memory_class() <= reserved.memory_class()
@@ -356,8 +360,8 @@ fn covers(reserved: &Demand, requested: &Demand) -> bool {
         && (!requested.shares.any() || reserved.shares.any())
 }
 
-/// Checks the demand's datastore pins. The filters check only the chosen datastores, and ignore the
-/// pins.
+/// Checks that each disk that the demand pins to a datastore is placed on that datastore. The
+/// placement filters check only that the chosen datastores are usable.
 fn check_pins(demand: &Demand, place: &Placement) -> Result<(), Rejection> {
     let disks = demand.disks.iter().map(|disk| disk.datastore).zip(&place.disks);
     let delta = place.delta.iter().map(|delta| (demand.datastore, delta));

@@ -142,7 +142,8 @@ pub fn facts(n: u8, cluster: &str, datastores: &[u8]) -> HostFacts {
     }
 }
 
-/// The label with which a host reports a fault of a datastore from [`facts`].
+/// The host label with which a node reports `fault` on one of the datastores that [`facts`]
+/// creates.
 pub fn problem_label(datastore: u8, fault: DatastoreFault) -> (String, String) {
     (format!("{DATASTORE_LABEL}store-{datastore}"), fault.name().to_owned())
 }
@@ -217,13 +218,14 @@ pub fn command(endpoint: EndpointId, body: CommandBody) -> Command {
     Command::new(Principal::Local, endpoint, RequestId::from_bytes([3; 16]), body)
 }
 
-/// A reservation item that uses the first spec of its command.
+/// An item for a `Reserve` command: reservation `n` at `place`, using the first placement spec that
+/// the command lists.
 pub fn reserve_item(n: u8, place: Placement) -> ReserveItem {
     let id = reservation_id(n);
     ReserveItem { id, wish: 0, endpoint: ENDPOINT, place, hold_ms: None, victims: Vec::new() }
 }
 
-/// Labels from `a=x,b=y`.
+/// Parses labels from text of the form `a=x,b=y`.
 pub fn labels(text: &str) -> BTreeMap<String, String> {
     let pairs = text.split(',').filter_map(|pair| pair.split_once('='));
     pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()

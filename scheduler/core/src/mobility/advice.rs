@@ -17,7 +17,7 @@ use berth_model::{
 };
 use berth_scheduler_solvers::balancing::Imbalance;
 
-/// Maximum number of target searches in one query.
+/// Maximum number of searches for a migration's target host in one operator query.
 const SEARCHES_MAX: u32 = 2048;
 /// Maximum number of target hosts to validate against the fleet for an operator's migration
 /// request.
@@ -28,15 +28,17 @@ const TRIES_MAX: usize = 32;
 pub struct Advice {
     /// Log index of the fleet from which the advice was computed.
     pub revision_index: u64,
-    /// The cluster's balancing goal. Falls back from usage to reservations if no usage was
-    /// measured.
+    /// The cluster's balancing goal. If the goal is to balance measured usage but no measurements
+    /// exist, this is the goal of balancing reserved resources instead.
     pub goal: BalancingGoal,
-    /// The imbalance after the migrations in progress have finished.
+    /// The load imbalance between the cluster's hosts once the migrations in progress have
+    /// finished.
     pub before: Imbalance,
-    /// The imbalance after all proposed migrations have also finished.
+    /// The load imbalance between the cluster's hosts once all proposed migrations have also
+    /// finished.
     pub after: Imbalance,
-    /// Proposed moves in order: drains, rule repairs, moves back, and then balancing or packing
-    /// unless the balancing mode is off.
+    /// The proposed migrations, in this order: drains, fixes for violated rules, moves back to
+    /// preferred or former hosts, and then balancing or packing unless the balancing mode is off.
     pub proposals: Vec<MoveProposal>,
     /// Occupied hosts that could all be emptied together and powered off.
     pub could_be_emptied: Vec<HostId>,
@@ -60,15 +62,16 @@ pub struct DrainStatus {
 pub enum Leaving {
     /// The container VM's migration is in progress.
     UnderWay(Move),
-    /// The container VM is queued, and this move is planned for it.
+    /// The container VM is waiting for its turn to leave the drained host, and this migration is
+    /// planned for it.
     Next(Move),
-    /// The container VM is queued, but the query reached its limit of target searches before
-    /// planning this VM's move.
+    /// The container VM is waiting for its turn to leave the drained host. The query reached its
+    /// limit of searches before it found a target host for this VM.
     Later,
     /// The container VM is migrating to this host, and the outcome is not known yet.
     Arriving { from: HostId },
-    /// The last migration of the container VM or of a member of its move group failed. The next
-    /// attempt is at `until`.
+    /// The last migration of this container VM, or of a VM that must move together with it, failed.
+    /// The next attempt is at `until`.
     Failed { why: String, until: Timestamp },
     /// The container VM cannot move. The rejection gives the reason and the remedy.
     Held(Rejection),
@@ -84,9 +87,9 @@ impl DrainStatus {
     }
 }
 
-/// Returns the moves for an operator's request: the container VM and its move group go to the host
-/// `to`, or else to the best host that admits them. `cold` forces a cold migration of all members.
-/// Otherwise a member migrates cold only if its label requires it.
+/// Returns the migrations for an operator's request. The container VM, and the VMs that rules bind
+/// to it, go to the host `to`, or else to the best host that admits them. `cold` forces a cold
+/// migration of all these VMs. Otherwise a VM migrates cold only if its label requires that.
 pub fn moves_for(
     fleet: &Fleet,
     id: ContainerId,
@@ -134,8 +137,8 @@ pub fn moves_to_cluster(
     first_accepted(fleet, group.targets_in_other_clusters(Some(to), true, failed_target)?)
 }
 
-/// Returns the moves to the best target that `apply` would accept. If it accepts none, returns the
-/// rejection of the best target.
+/// Returns the migrations to the best-ranked target host that `apply` would accept. If `apply`
+/// would accept no target, returns its rejection of the best-ranked one.
 fn first_accepted(fleet: &Fleet, mut targets: Vec<MoveTarget>) -> Result<Vec<Move>, Rejection> {
     let accepted = targets.iter().take(TRIES_MAX).position(|it| check(fleet, &it.moves).is_ok());
     let moves = targets.swap_remove(accepted.unwrap_or(0)).moves;
@@ -171,7 +174,8 @@ fn leaving(round: &mut Round<'_>, id: ContainerId, host: HostId) -> Leaving {
     if round.is_in_use(id) {
         return Leaving::InUse;
     }
-    // First report any reason why the VM cannot migrate to any host, even if no other host exists.
+    // First report any reason why the VM cannot migrate at all, so that this reason is shown even
+    // if there is no other host to migrate to.
     if let Some(vm) = round.fleet.container(id)
         && let Err(why) = migration_mode(round.fleet, vm, MoveInitiator::Drain)
     {
@@ -227,7 +231,8 @@ pub fn advise(fleet: &Fleet, usage: &Usage, cluster: ClusterId, now: Timestamp) 
     Some(Advice { revision_index, goal, before, after, proposals, could_be_emptied })
 }
 
-/// Plans the moves that take priority over balancing: drains, rule repairs and moves back.
+/// Plans the migrations that take priority over balancing: drains, fixes for violated rules, and
+/// moves back to preferred or former hosts.
 fn plan_priority_moves(round: &mut Round<'_>, cluster: ClusterId) {
     let fleet = round.fleet;
     let hosts: Vec<HostId> = fleet.hosts_of(cluster).map(|host| host.id).collect();

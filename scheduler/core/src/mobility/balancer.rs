@@ -31,6 +31,7 @@ pub(super) struct Balancer {
     policy: Option<Balancing>,
     next_check: Timestamp,
     /// Log index at which the allocations on the cluster's hosts were last found to be balanced.
+    /// The check is skipped until the fleet changes.
     even_at: Option<u64>,
     uneven_since: Option<Timestamp>,
     steps: Vec<ClusterPlanStep>,
@@ -86,9 +87,9 @@ impl Balancer {
         (self.steps, self.planned_at, self.uneven_since) = (plan.steps, now, None);
     }
 
-    /// Starts every migration of the plan that can start now. A step that cannot start is kept if
-    /// an earlier step is waiting, because the earlier step may free the capacity that the later
-    /// step needs.
+    /// Starts every migration of the balancing plan that can start now. A migration that its target
+    /// refuses stays in the plan if an earlier migration is still waiting to start, because the
+    /// earlier one may free the needed capacity.
     fn execute_steps(&mut self, round: &mut Round<'_>) {
         let mut waits = false;
         self.steps.retain(|ClusterPlanStep { container, from, to, reason }| {

@@ -22,11 +22,11 @@ use std::collections::BTreeSet;
 /// Maximum number of moves in one plan. Further moves are left to a later plan.
 const MOVES_MAX: u32 = 256;
 
-/// Parameters for each balancing threshold setting, 1 to 5:
+/// Parameters for each setting of a cluster's balancing threshold, 1 to 5:
 ///
-/// - the imbalance, in millionths, above which the cluster is balanced
-/// - the minimum gain of a move, in millionths of a host
-/// - the highest fill level at which packing empties a host
+/// - the load imbalance between hosts, in millionths, above which balancing starts
+/// - the minimum improvement that a migration must bring, in millionths of a host
+/// - the highest utilization at which packing still empties a host
 const THRESHOLDS: [(u32, u32, Permille); 5] = [
     (300_000, 40_000, Permille(200)),
     (200_000, 20_000, Permille(350)),
@@ -35,8 +35,9 @@ const THRESHOLDS: [(u32, u32, Permille); 5] = [
     (30_000, 1_000, Permille(1000)),
 ];
 
-/// Idle utilization for each balancing threshold setting, 1 to 5. If no host's CPU or memory usage
-/// exceeds it, no container VM would run better elsewhere.
+/// For each setting of a cluster's balancing threshold, 1 to 5, the utilization up to which a host
+/// counts as idle. If all hosts are idle in both CPU and memory, no container VM would run better
+/// on another host.
 const IDLE_UTILIZATION: [Permille; 5] =
     [Permille(500), Permille(400), Permille(350), Permille(200), Permille(0)];
 
@@ -44,13 +45,14 @@ const IDLE_UTILIZATION: [Permille; 5] =
 #[derive(Clone, Copy, Debug)]
 pub(super) enum LoadMetric<'a> {
     Charges,
-    /// Mean measured usage. A container VM without measurements counts with its allocated
-    /// resources.
+    /// The VM's mean measured CPU and memory usage. A container VM without measurements counts with
+    /// its allocated resources.
     Mean(&'a Usage),
     Latest(&'a Usage),
 }
 
-/// One move of a container VM, with its move group, from one host to another.
+/// One step of a balancing or packing plan: migrates a container VM, and the VMs that must move
+/// with it, from one host to another.
 #[derive(Clone, Debug)]
 pub(super) struct ClusterPlanStep {
     pub container: ContainerId,
@@ -66,7 +68,8 @@ pub(super) struct ClusterPlan {
     pub emptied: Vec<HostId>,
 }
 
-/// A move group with its penalty from preferred rules on its current host.
+/// A group of VMs that migrate together, and the cost of the preferred rules that they violate on
+/// their current host.
 type ScoredVm = (MoveGroup, Penalty);
 
 /// One cluster in the input format of the balancing and packing solvers.
@@ -75,10 +78,11 @@ struct SolverRows<'a> {
     hosts: Vec<&'a Host>,
     host_rows: Vec<balancing::HostRow>,
     vm_rows: Vec<balancing::VmRow>,
-    /// The first container VM of the move group of each row in `vm_rows`.
+    /// For each row in `vm_rows`, the first container VM of the group of VMs that the row
+    /// represents. The VMs of a group migrate together.
     first_members: Vec<ContainerId>,
-    /// The move group of each row in `vm_rows`. Computed lazily, because a solver queries only a
-    /// few rows.
+    /// For each row in `vm_rows`, the group of VMs that migrate together. Computed lazily, because
+    /// a solver queries only a few rows.
     groups: Vec<OnceCell<Option<Box<ScoredVm>>>>,
 }
 
@@ -134,7 +138,7 @@ impl<'a> LoadMetric<'a> {
         }
     }
 
-    /// Returns the solver row of a host, with all of its load counted as immovable.
+    /// Describes a host for the balancing solver, with all of its load counted as immovable.
     fn row(self, fleet: &Fleet, host: &Host) -> balancing::HostRow {
         let (limit, held_charge) = (fleet.limit_of_host(host), fleet.load_of_host(host).charged);
         let (size, held_load) = match self {
@@ -196,8 +200,8 @@ pub(super) fn balance(
     ClusterPlan { steps, emptied: Vec::new() }
 }
 
-/// Plans moves that empty hosts of a cluster. Only hosts below the threshold's fill level are
-/// emptied, unless `any_host` is set.
+/// Plans migrations that empty hosts of a cluster. Unless `any_host` is set, empties only hosts
+/// whose utilization is below the limit that `THRESHOLDS` gives for the cluster's setting.
 pub(super) fn pack(round: &Round<'_>, cluster: ClusterId, any_host: bool) -> ClusterPlan {
     let (.., share) = threshold_of(round.projected.availability_policy(cluster).balancing);
     let rows = SolverRows::of(round, cluster, LoadMetric::Charges);
@@ -281,8 +285,9 @@ impl<'a> SolverRows<'a> {
         SolverRows { round, hosts, host_rows, vm_rows, first_members, groups }
     }
 
-    /// Returns whether a row's move group may move to a host, ignoring current load and all other
-    /// moves. [`Self::replay`] detects moves that fail only in combination.
+    /// Returns whether the VMs of solver row `vm` may migrate to the host of row `host`, ignoring
+    /// that host's current load and all other planned moves. [`Self::replay`] detects moves that
+    /// fail only in combination.
     fn allows(&self, vm: usize, host: usize) -> bool {
         if self.vm_rows[vm].host == host {
             return true;

@@ -15,8 +15,8 @@ use berth_model::{ContainerId, Host};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-/// Maximum number of fault domains tried in one search, and of hosts per domain tried as the single
-/// target of the whole group.
+/// Maximum number of fault domains that one search tries as the destination for a group of VMs.
+/// Also limits how many hosts per domain are tried as the single target of the whole group.
 const DOMAINS_MAX: usize = 32;
 const SINGLE_HOSTS_MAX: usize = 8;
 
@@ -82,8 +82,8 @@ fn assign_hosts(
     MigrationCandidate::link(&mut Vec::from_iter(&mut waiting), has_one_target);
     while !waiting.is_empty() {
         hosts.sort_by_key(|host| Reverse(without_members.free_on_host(host).memory));
-        // A VM with a `near` rule is admitted only after the peer that it must be near, so take the
-        // first VM that can be placed.
+        // A VM with a `near` rule is admitted only after the VM that it must be near, so take the
+        // first remaining VM of the group that some host admits.
         let (position, next) = waiting.iter().enumerate().find_map(|(position, one)| {
             Some((position, assign_host(&mut without_members, one, &hosts, moves.len())?))
         })?;

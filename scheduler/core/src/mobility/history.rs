@@ -11,8 +11,8 @@ use berth_model::{ContainerId, HostId, Timestamp};
 use std::collections::BTreeMap;
 
 const HOUR_MS: u64 = 3_600_000;
-/// Backoff after a failed or cancelled migration. It doubles with each consecutive failure, up to
-/// 640 s.
+/// Delay before the planner moves a VM again after its migration failed or was cancelled. The delay
+/// doubles with each consecutive failure, up to 640 s.
 const BACK_OFF_MS: u64 = 10_000;
 const DOUBLINGS_MAX: u32 = 6;
 /// Interval at which entries older than an hour are dropped.

@@ -40,10 +40,11 @@ use round::{MoveAttempt, Round, in_drain_order};
 use std::collections::{BTreeMap, BTreeSet};
 use violations::ViolationScan;
 
-/// Maximum number of target searches per planning step in one call. Each search scans a whole
-/// cluster.
+/// Maximum number of searches for a target host that each planning step (such as drains or
+/// balancing) makes in one call. Each search scans a whole cluster.
 const SEARCHES_MAX: u32 = 32;
-/// Initial backoff for a container VM for which no target was found. It doubles with each failure.
+/// Initial delay before the planner searches again for a container VM for which it found no target
+/// host. The delay doubles with each failure.
 const BACKOFF_MIN_MS: u64 = 1_000;
 const BACKOFF_MAX_MS: u64 = 32_000;
 
@@ -98,7 +99,8 @@ impl Mover {
         proposals
     }
 
-    /// Plans rule repairs, moves back to preferred or former hosts, and balancing (steps 2 to 4).
+    /// Plans all migrations other than drains: moves that fix violated rules, moves back to
+    /// preferred or former hosts, and balancing.
     fn improve(&mut self, round: &mut Round<'_>, usage: &Usage) {
         self.violations.sweep(&mut round.projected, round.now);
         round.searches_left = SEARCHES_MAX;
@@ -135,8 +137,8 @@ impl Mover {
             return;
         }
         for id in in_drain_order(round.fleet, host) {
-            // Stop at the first container VM that has to wait, so that later VMs do not overtake
-            // it.
+            // Stop at the first container VM whose migration must be deferred, so that the VMs
+            // leave the host in drain order.
             if self.attempt(round, (id, MovePurpose::Drain), |round, id| round.drain(id, host))
                 == MoveAttempt::Deferred
             {
@@ -184,8 +186,8 @@ impl Mover {
     }
 }
 
-/// The reason for a target search. Each purpose has its own backoff, so that a stuck search does
-/// not starve the others.
+/// The reason why the planner searches for a VM's target host. Each reason has its own backoff, so
+/// that repeated failures for one reason do not delay the searches for other reasons.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum MovePurpose {
     Drain,

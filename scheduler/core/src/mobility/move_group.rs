@@ -20,22 +20,24 @@ use berth_model::{
 /// The initiator of a move, which determines the allowed migration modes and targets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MoveInitiator {
-    /// An operator requested the migration of one member of the group.
+    /// An operator requested the migration of one VM, and the VMs that rules bind to it move along.
     Operator { cold: bool },
-    /// A drain. Members that cannot migrate live fall back to cold migration.
+    /// A host is being drained. VMs that cannot migrate live fall back to cold migration.
     Drain,
-    /// An automatic move. It is cold only if a label requires that, and targets only hosts from
-    /// which no rule would move the group again.
+    /// The planner chose the migration by itself. It is cold only if a VM's label requires that,
+    /// and targets only hosts on which no rule would force the VMs to move again.
     Automatic,
 }
 
 /// Container VMs that migrate together.
 #[derive(Debug)]
 pub(super) struct MoveGroup {
-    /// The first member is the container VM for which the group was built.
+    /// The container VMs that migrate together. The first is the VM whose migration was requested
+    /// or planned.
     members: Vec<MoveGroupMember>,
     initiator: MoveInitiator,
-    /// A copy of the fleet in which rules do not count the group's members.
+    /// A copy of the fleet in which placement rules do not count this group's VMs on their current
+    /// hosts.
     without_members: Fleet,
 }
 
@@ -52,7 +54,8 @@ struct MoveGroupMember {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Penalty {
     pub all: u64,
-    /// The cost of preferred host rules only, summed over the VMs that have failback enabled.
+    /// The cost of only the violated preferred rules that select hosts, summed over the VMs that
+    /// have failback enabled.
     pub hosts: u64,
 }
 
@@ -60,12 +63,13 @@ pub(super) struct Penalty {
 #[derive(Debug)]
 pub(super) struct MoveTarget {
     pub host: HostId,
-    /// Moves for the members that are not already on the host.
+    /// The migrations for those VMs of the group that are not already on the target host.
     pub moves: Vec<Move>,
     pub penalty: Penalty,
-    /// The required rules that the group's first member would still violate on the host.
+    /// The required rules that the group's first VM would still violate on the target host.
     pub violated: Vec<RuleId>,
-    /// Number of members whose disks must be copied.
+    /// Number of VMs in the group whose disks must be copied because the target host cannot reach
+    /// them.
     copies: usize,
     /// The host's score under the cluster's placement strategy. Lower is better.
     score: u64,
@@ -74,13 +78,13 @@ pub(super) struct MoveTarget {
 /// The reason why one host is not a valid target.
 enum TargetRefusal {
     Refused(PlacementRefusal),
-    /// The member at this position cannot migrate to the host.
+    /// The VM at this index in the group's `members` cannot migrate to the host.
     Blocked(usize, MigrationBlocker),
 }
 
 impl MoveTarget {
-    /// Builds the target of a group that is spread over several hosts. `host` is the first member's
-    /// target. Preferred rules are ignored.
+    /// Builds a migration target for a group of VMs that go to different hosts. `host` is the first
+    /// VM's target host. Preferred rules are ignored.
     pub fn spread_over_hosts(host: HostId, moves: Vec<Move>) -> MoveTarget {
         MoveTarget {
             host,
@@ -92,9 +96,10 @@ impl MoveTarget {
         }
     }
 
-    /// Returns the target's quality class. Lower is better. Targets of equal class are
-    /// interchangeable, so the planner does not wait for a busy target if another of its class is
-    /// free.
+    /// Returns a sort key for the quality of this target host: violated required rules, cold
+    /// migrations, disk copies, penalty from preferred rules, and number of moves. Lower is better.
+    /// Targets with equal keys are interchangeable, so the planner does not wait for a busy target
+    /// if an equal one is free.
     pub fn class(&self) -> (usize, usize, usize, u64, usize) {
         let cold = self.moves.iter().filter(|one| one.manner == Manner::Cold).count();
         (self.violated.len(), cold, self.copies, self.penalty.all, self.moves.len())
@@ -109,8 +114,8 @@ impl MoveGroup {
         let mut candidates = vec![fleet.migration_candidate(id)?];
         candidates.extend(others.filter_map(|other| fleet.migration_candidate(other)));
         let without_members = fleet.without_candidates(&candidates);
-        // Skip `near` rules whose peer is in the group: the peer moves too, but is not counted when
-        // each member is checked alone.
+        // Skip a `near` rule if the VM that it refers to is in this group. That VM migrates too,
+        // but the check of each VM by itself would not count it on the target host.
         let rules = candidates.iter().flat_map(|one| &one.matched.required);
         let is_near = |kind: &RuleKind| matches!(kind, RuleKind::Near { .. });
         let peers = rules.filter(|rule_match| rule_match.peer && is_near(rule_match.kind()));
@@ -144,20 +149,20 @@ impl MoveGroup {
         self.members.iter().map(|member| member.candidate.vm.id)
     }
 
-    /// Returns the group's penalty on its current hosts.
+    /// Returns the cost of the preferred rules that the group's VMs violate on their current hosts.
     pub fn penalty(&self) -> Penalty {
         self.penalty_at(|member| self.without_members.host(member.from))
     }
 
-    /// Returns the moves that bring all members to `host` and the group's penalty there, or `None`
-    /// if the host refuses the group.
+    /// Returns the migrations that bring all VMs of the group to `host`, and the cost of the
+    /// preferred rules that they would violate there. Returns `None` if the host refuses the group.
     pub fn to(&self, host: &Host, load: LoadBasis) -> Option<(Vec<Move>, Penalty)> {
         let moves = self.screen(host, load).ok()?;
         Some((moves, self.penalty_at(|_| Some(host))))
     }
 
-    /// Returns the moves to a host that an operator named. The caller must have the fleet check
-    /// that the host admits them.
+    /// Returns the group's migrations to a host that an operator named. Does not run the placement
+    /// filters; the caller must check that the host admits the VMs.
     pub fn moves_to_named_host(&self, host: HostId) -> Result<Vec<Move>, Rejection> {
         let away = self.members.iter().filter(|member| member.candidate.from != host);
         away.map(|MoveGroupMember { candidate, mode, .. }| {
@@ -167,8 +172,9 @@ impl MoveGroup {
         .collect()
     }
 
-    /// Returns the valid targets among the cluster's hosts that pass `is_wanted`, best first.
-    /// `failed_target` sorts last within its class. Returns an error instead of an empty list.
+    /// Returns the valid target hosts in the group's cluster that pass `is_wanted`, best first.
+    /// `failed_target`, the target of a failed migration, sorts last among targets of equal
+    /// quality. Returns an error instead of an empty list.
     pub fn targets(
         &self,
         is_wanted: impl Fn(&Host) -> bool,

@@ -41,7 +41,8 @@ pub(super) enum MoveAttempt {
     /// The move must wait for a concurrency limit, for capacity that another migration is freeing,
     /// or for the next pass.
     Deferred,
-    /// A member of the move group is in use, or its last migration failed recently.
+    /// The VM or a VM that must move with it is a system VM in use, or had a failed migration
+    /// recently.
     InBackoff,
     Stuck(Rejection),
 }
@@ -52,8 +53,9 @@ pub(super) struct Round<'a> {
     pub now: Timestamp,
     /// The fleet after all running and proposed migrations have finished.
     pub projected: Fleet,
-    /// The fleet just after the proposed migrations have started. `None` if the pass ignores when a
-    /// move could start.
+    /// The fleet just after the proposed migrations have started, used to check concurrency limits
+    /// and the capacity held on both hosts. `None` if this planning pass ignores when a migration
+    /// could start.
     in_flight: Option<Fleet>,
     pub proposals: Vec<MoveProposal>,
     pub searches_left: u32,
@@ -116,8 +118,9 @@ impl<'a> Round<'a> {
         let text = format!("rule {} ({}) is violated", first.name, first.spec.kind.name());
         let projected = self.projected.clone();
         let is_better = |group: &MoveGroup, target: &MoveTarget| {
-            // `MoveTarget::violated` omits violations among the members of a group, so simulate the
-            // move for a group of several VMs.
+            // `MoveTarget::violated` omits rule violations among VMs that migrate together. If
+            // several VMs move, simulate the migration to find the rules that would still be
+            // violated.
             let left: Vec<RuleId> =
                 match group.ids().nth(1).map(|_| projected.after_moves(&target.moves)) {
                     Some(Ok(mut after)) => {
@@ -137,8 +140,8 @@ impl<'a> Round<'a> {
         let Some((matched, current_penalty)) = misplacement(&self.projected, id) else {
             return MoveAttempt::NotNeeded;
         };
-        // A host that is better only for another member of the move group is found by that member's
-        // own search.
+        // Consider only hosts that this VM's own rules prefer. If a host is better only for another
+        // VM that moves with this VM, the search for that other VM finds it.
         let is_preferred = |round: &Self, host: &Host| {
             host_penalty(round.fleet, &matched, host) < current_penalty && round.is_settled(host.id)
         };
@@ -204,8 +207,8 @@ impl<'a> Round<'a> {
         })
     }
 
-    /// Returns whether this pass has searches left and the concurrency limits allow another
-    /// migration on the host.
+    /// Returns whether this planning pass has budget left for another target search, and the
+    /// concurrency limits allow another migration on the host.
     pub fn can_start_migration(&self, host: HostId) -> bool {
         let within = |in_flight: &Fleet| {
             in_flight.host(host).is_some_and(|host| in_flight.may_start_migration_from(host))
@@ -352,7 +355,7 @@ impl<'a> Round<'a> {
 
 /// Returns a host's container VMs in drain order: by descending priority, then by descending memory
 /// size, so that large VMs move while the most capacity is free. File servers go last, because a
-/// client that migrates cold writes to its file server while it stops.
+/// container that is stopped for a cold migration still writes to its file server while it stops.
 pub(super) fn in_drain_order(fleet: &Fleet, host: HostId) -> Vec<ContainerId> {
     let placed = fleet.placed_on(host).map(|vm| {
         let demand = &vm.spec.demand;

@@ -12,7 +12,7 @@ use imbl::OrdMap;
 
 /// Time constant of the moving average.
 const HORIZON_MS: u64 = 300_000;
-/// An estimate is dropped after this long without a sample.
+/// A container VM's usage estimate is dropped after this long without a new sample.
 const FRESH_MS: u64 = 120_000;
 
 #[derive(Clone, Debug, Default)]
@@ -24,7 +24,8 @@ pub struct Usage {
 #[derive(Clone, Copy, Debug)]
 struct VmUsageEstimate {
     latest: Resources,
-    /// CPU and memory in thousandths of their units, so that small steps are not rounded away.
+    /// The moving averages of CPU and memory usage. Both are scaled by 1000, so that small updates
+    /// are not rounded away.
     mean: [i128; 2],
     since: Timestamp,
     at: Timestamp,

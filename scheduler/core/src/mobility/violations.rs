@@ -30,7 +30,8 @@ pub(super) struct ViolationScan {
 }
 
 impl ViolationScan {
-    /// Checks the next batch of container VMs. Leaves `fleet` unchanged despite the mutable borrow.
+    /// Checks the next batch of container VMs for violated or unmet placement rules. Leaves `fleet`
+    /// unchanged despite the mutable borrow.
     pub fn sweep(&mut self, fleet: &mut Fleet, now: Timestamp) {
         if fleet.rules().len() == 0 {
             *self = ViolationScan::default();

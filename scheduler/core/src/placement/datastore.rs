@@ -78,7 +78,7 @@ struct Choice<'a> {
     fleet: &'a Fleet,
     host: &'a Host,
     request: AdmissionRequest<'a>,
-    /// Space allocated to the request's earlier disks.
+    /// The space on each datastore that was already assigned to other disks of the same request.
     allocated: BTreeMap<DatastoreId, Bytes>,
     penalty: u32,
 }

@@ -24,7 +24,8 @@ pub fn explain(fleet: &Fleet, query: &PlacementQuery<'_>, hosts_max: usize) -> E
     let matched = query.matched(&fleet);
     let mut explanation = Explanation::default();
     let mut judge = HostJudge::new(&fleet, query, &matched);
-    // Hosts outside the endpoint's clusters are left out of the explanation.
+    // Leave hosts outside the endpoint's allowed clusters out of the report on why placement
+    // failed.
     for host in fleet.hosts().filter(|host| fleet.allows_cluster(query.endpoint, host.cluster)) {
         if let Err(refusal) = judge.admit(host) {
             explanation.considered += 1;

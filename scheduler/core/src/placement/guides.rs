@@ -26,7 +26,8 @@ const SAMPLE_MAX: usize = 1 << 14;
 #[derive(Clone, Debug, Default)]
 pub struct Guides {
     learned: Option<(WorkloadSample, Guide)>,
-    /// The learned cost model, weighted by the idle capacity at the last update.
+    /// The learned bin-packing cost model, reweighted by the unallocated CPU and memory that the
+    /// occupied hosts had at the last update.
     adapted: Option<Guide>,
     best_fit: BestFit,
 }
@@ -52,8 +53,9 @@ impl Guides {
         Guides::default().learn_again(fleet)
     }
 
-    /// Relearns the cost model if the host sizes or the workload mix changed by 2 % or more. In
-    /// either case, reweights the model by the current idle capacity.
+    /// Relearns the bin-packing cost model if the host sizes or the mix of VM sizes changed by 2 %
+    /// or more. Whether or not it relearns, reweights the model by the capacity that is currently
+    /// unallocated on occupied hosts.
     pub fn learn_again(mut self, fleet: &Fleet) -> Guides {
         let packing = packing_clusters(fleet);
         let Some(sample) = sample_workload(fleet, &packing) else { return Guides::default() };

@@ -60,7 +60,8 @@ impl Fleet {
         uplinks.filter(|uplink| demand.networks.insert((*uplink).clone())).cloned().collect()
     }
 
-    /// The network that carries the published ports, if it is an external network.
+    /// Returns the network of the container VM's default route, if that is an external network. The
+    /// VM's published ports are then served on its own address there, not on the hosts.
     pub(in crate::fleet) fn external_route(&self, own: &Attachments) -> Option<Arc<Network>> {
         let own = self.with_networks(own);
         own.default_route_nic()?.found.clone().filter(|network| network.outer.is_some())
@@ -170,17 +171,17 @@ impl Fleet {
         true
     }
 
-    /// Takes an address away from a stopped container VM, because a DHCP server reassigns an
-    /// address after a long downtime. Never takes it from a VM that is on a host. Returns whether
-    /// the address is free afterwards.
+    /// Takes an address away from the stopped container VM that holds it, because the DHCP server
+    /// has leased it to another NIC, as happens after a long downtime. Never takes the address from
+    /// a VM that is placed on a host. Returns whether the address is free afterwards.
     fn reclaim_from_stopped_vm(
         &mut self,
         at: ApplyContext,
         network: NetworkId,
         address: Ipv4Addr,
     ) -> bool {
-        // Clients cannot request an address on a DHCP network, so only the VM that holds the
-        // address can be listed for it.
+        // Clients cannot request a static address on a DHCP network, so the only possible claimant
+        // of the address is the VM that holds it.
         let holder = self.indexes.claimants(network, AddressLease::Address(address)).next();
         let Some(vm) = holder.and_then(|holder| self.container(holder)) else { return true };
         if vm.state.charged().is_some() {
@@ -202,8 +203,8 @@ pub(in crate::fleet) fn uses_dhcp(network: &Network) -> bool {
     network.outer.as_ref().is_some_and(|outer| outer.dhcp)
 }
 
-/// Returns the MAC for a NIC on a DHCP network. The server identifies clients by MAC, so it is
-/// derived from the container id, which never changes.
+/// Returns the MAC for a NIC on a DHCP network. The DHCP server identifies clients by MAC, so the
+/// MAC is derived from the container id, which never changes.
 pub(in crate::fleet) fn mac_of_id(id: ContainerId) -> [u8; 6] {
     let [a, b, c, d, e, ..] = *id.as_bytes();
     [0x06, a, b, c, d, e]

@@ -36,14 +36,15 @@ pub(in crate::fleet) enum AddressLease {
 }
 
 impl AddressLease {
-    /// The leases that a NIC holds or requests. A NIC that waits for DHCP has no address.
+    /// The IP address and MAC that a NIC holds or requests. A NIC that is waiting for DHCP has no
+    /// IP address.
     fn all_of(nic: &Nic) -> impl Iterator<Item = AddressLease> {
         let address = Some(nic.address).filter(|address| !address.is_unspecified());
         address.map(AddressLease::Address).into_iter().chain([AddressLease::Mac(nic.mac)])
     }
 
-    /// The leases that a NIC holds exclusively. `is_up` is true if its container VM is running or
-    /// about to run.
+    /// The IP address and MAC of a NIC, as far as the NIC holds them exclusively. `is_up` is true
+    /// if its container VM is running or about to run.
     fn held_by(nic: &Nic, is_up: bool) -> impl Iterator<Item = AddressLease> {
         AddressLease::all_of(nic).filter(move |lease| match lease {
             AddressLease::Address(_) => is_up || !nic.fixed,
@@ -51,7 +52,8 @@ impl AddressLease {
         })
     }
 
-    /// The IPv4 address that this lease excludes from allocation. A generated MAC encodes an
+    /// The IPv4 address that must not be allocated while this IP address or MAC is claimed. A MAC
+    /// of the form `02:42:a:b:c:d` blocks `a.b.c.d`, because berth generates that MAC for that
     /// address.
     fn excluded_address(self) -> Option<u32> {
         match self {
@@ -92,7 +94,7 @@ impl Indexes {
         }
     }
 
-    /// The container VMs that hold or request the lease.
+    /// The container VMs that hold or request the given IP address or MAC on the network.
     pub fn claimants(
         &self,
         network: NetworkId,
@@ -133,8 +135,8 @@ impl Fleet {
             .any(|lease| self.indexes.claimants(nic.network, lease).any(|other| other != id))
     }
 
-    /// Rejects a NIC of `id` if another container VM holds a lease that the NIC needs. `is_up` is
-    /// true if `id` is running or about to run.
+    /// Rejects a NIC of the container VM `id` if another VM holds an IP address or MAC that the NIC
+    /// needs. `is_up` is true if `id` is running or about to run.
     pub(in crate::fleet) fn check_nic(
         &self,
         id: ContainerId,
@@ -160,8 +162,8 @@ impl Fleet {
     }
 }
 
-/// The leases that a container VM currently holds exclusively, regardless of its networks'
-/// `KeptAddresses` option.
+/// The IP addresses and MACs that a container VM currently holds exclusively, each with its
+/// network. Ignores the networks' `KeptAddresses` option.
 pub(in crate::fleet) fn held(vm: &ContainerVm) -> impl Iterator<Item = (NetworkId, AddressLease)> {
     let is_up = vm.state.holds_volumes();
     nics(vm)
@@ -171,14 +173,15 @@ pub(in crate::fleet) fn held(vm: &ContainerVm) -> impl Iterator<Item = (NetworkI
         .chain(storage_leases(vm).filter(|_| !matches!(vm.state, VmState::Removing { .. })))
 }
 
-/// Whether two versions of a container VM have the same entries in the lease index.
+/// Whether two versions of a container VM hold and request the same IP addresses and MACs, so that
+/// the address index needs no update.
 pub(in crate::fleet) fn has_same_leases(one: &ContainerVm, other: &ContainerVm) -> bool {
     let same_spec = Arc::ptr_eq(&one.spec, &other.spec)
         || one.spec.network == other.spec.network && one.spec.volumes == other.spec.volumes;
     same_spec && is_reported_destroyed(&one.state) == is_reported_destroyed(&other.state)
 }
 
-/// The leases that a container VM holds or requests.
+/// The IP addresses and MACs that a container VM holds or requests, each with its network.
 fn claimed(vm: &ContainerVm) -> impl Iterator<Item = (NetworkId, AddressLease)> {
     nics(vm)
         .flat_map(|nic| AddressLease::all_of(nic).map(move |lease| (nic.network, lease)))

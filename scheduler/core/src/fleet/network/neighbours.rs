@@ -12,8 +12,8 @@ use berth_model::{ClusterId, ContainerVm, HostId, Network, Nic, SwitchAddress, V
 use std::sync::Arc;
 
 impl Fleet {
-    /// Adds a container VM's location and published ports to the indexes from which directories are
-    /// built.
+    /// Adds a container VM's addresses, host and published ports to the indexes from which the
+    /// switches' network directories are built.
     pub(in crate::fleet) fn announce(&mut self, vm: &ContainerVm) {
         let place = self.switch_of(host_of(&vm.state));
         if let Some((_, at)) = self.switch_of(vm.state.charged().map(|(host, _)| host)) {
@@ -28,8 +28,8 @@ impl Fleet {
         }
         let Some((_, at)) = place else { return };
         for nic in attachments.nics.iter().filter(|nic| !nic.address.is_unspecified()) {
-            // Default and external networks have no DNS names. Members of an external network use
-            // its name servers.
+            // berth's DNS does not resolve container names on the default network or on external
+            // networks. Containers on an external network use that network's name servers.
             let has_no_dns_names =
                 |network: &Network| network.is_default() || network.outer.is_some();
             let is_unnamed = self.network(nic.network).is_some_and(has_no_dns_names);
@@ -39,7 +39,8 @@ impl Fleet {
         }
     }
 
-    /// Undoes [`Self::announce`]. `vm` must be the version that was announced.
+    /// Removes a container VM's addresses and published ports from the indexes that
+    /// [`Self::announce`] added them to. `vm` must be the version that was added.
     pub(in crate::fleet) fn withdraw(&mut self, vm: &ContainerVm) {
         if vm.state.charged().is_some() {
             for nic in vm.spec.storage_nics() {
@@ -57,8 +58,8 @@ impl Fleet {
         }
     }
 
-    /// Announces a host's container VMs again, after the host's cluster or switch address has
-    /// changed.
+    /// Rebuilds the address and published port index entries of a host's container VMs, after the
+    /// host's cluster or switch address has changed.
     pub(in crate::fleet) fn announce_host(&mut self, host: HostId) {
         let vms: Vec<ContainerVm> = self.containers_on(host).cloned().collect();
         for vm in &vms {
@@ -67,7 +68,8 @@ impl Fleet {
         }
     }
 
-    /// Returns `None` if `host` is `None` or has no switch.
+    /// Returns the cluster and switch address of `host`, or `None` if `host` is `None` or has no
+    /// switch.
     fn switch_of(&self, host: Option<HostId>) -> Option<(ClusterId, SwitchAddress)> {
         self.indexes.switches.get(&host?).copied()
     }

@@ -25,14 +25,14 @@ use berth_model::{
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-/// Maximum number of published ports per container VM. Each needs a search at every start, and is
-/// served by every host.
+/// Maximum number of published ports per container VM. Each published port costs a search for a
+/// free host port at every start, and is served by every host.
 const PORTS_MAX: usize = 256;
 /// Maximum bytes of aliases and links per NIC. They are sent to every host with a container VM on
 /// the network.
 const NAMES_MAX: usize = 4 << 10;
-/// Maximum bytes of text in a container VM and its networks. After a restore, its node reports both
-/// in one command, which is limited to 1 MiB.
+/// Maximum total bytes of text in a container VM's spec and in the definitions of its networks.
+/// After a restore, the VM's node reports both in one command, which is limited to 1 MiB.
 const TEXT_MAX: usize = 896 << 10;
 
 impl Fleet {
@@ -46,8 +46,8 @@ impl Fleet {
     ) -> Result<(), Rejection> {
         let NetworkMode::Attached(attachments) = &mut spec.network else { return Ok(()) };
         let mut nics = std::mem::take(&mut attachments.nics);
-        // External networks go first, because a network on the first NIC requires the least support
-        // from the host.
+        // Give external networks the lowest NIC slots. An external network needs the least support
+        // from the host when it is on the VM's first NIC.
         nics.sort_by_key(|nic| !self.is_external(nic.network));
         for nic in nics {
             if attachments.nics.iter().any(|other| other.network == nic.network) {
@@ -205,8 +205,8 @@ impl Fleet {
         }
     }
 
-    /// Replaces a container VM's NICs and ports. The demand keeps the uplinks that the client
-    /// requested explicitly.
+    /// Replaces a container VM's NICs and published ports, and updates the uplinks that its demand
+    /// requires of a host. Uplinks that the client requested explicitly stay in the demand.
     pub(in crate::fleet) fn rewire(
         &mut self,
         at: ApplyContext,
@@ -226,7 +226,7 @@ impl Fleet {
             self.hash.add(hash::container_creation(vm));
         }
         if !old_uplinks.is_empty() {
-            // The VM may need fewer uplinks, so more hosts may be eligible.
+            // The VM may now require fewer uplinks of its host, so retry refused placements.
             self.note_opportunity(at.index);
         }
     }
@@ -330,7 +330,8 @@ pub(in crate::fleet) fn check_address(
     address: Ipv4Addr,
 ) -> Result<(), Rejection> {
     let refuse = |rule: String| Err(invalid("container address", &address.to_string(), &rule));
-    // Addresses outside the range belong to other machines on the external network.
+    // On an external network, addresses outside the range that berth manages belong to other
+    // machines.
     if network.outer.is_some() && !network.range.contains(address) {
         return refuse(format!(
             "must be in {}, the address range of network {}",

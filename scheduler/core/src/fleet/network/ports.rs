@@ -40,8 +40,8 @@ pub struct PublishedPorts {
     pub served_by: ServingClusters,
 }
 
-/// The clusters whose hosts serve a published port: the endpoint's clusters, and the cluster in
-/// which the container VM runs.
+/// The clusters whose hosts serve a published port: the clusters that the container's endpoint may
+/// use, and the cluster in which the container VM runs.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ServingClusters {
     All,
@@ -84,7 +84,8 @@ impl Indexes {
         }
     }
 
-    /// Lowers the free-port search hint, so that the port can be allocated again.
+    /// Lowers the lower bound from which the search for a free host port starts, so that the freed
+    /// `port` can be allocated again.
     pub fn port_freed(&mut self, port: u16) {
         for protocol in [Protocol::Tcp, Protocol::Udp] {
             let free = self.free_ports.get_mut(&protocol).filter(|_| port >= EPHEMERAL_PORTS.0);
@@ -172,8 +173,9 @@ impl Fleet {
         Ok(ports)
     }
 
-    /// Returns the port that a run reported after a restore. Returns another port if that is taken,
-    /// or 0 if no port is free.
+    /// Chooses the host port for a published port that a running VM's node reported after a
+    /// restore. Returns the reported port if it is free, otherwise another free port, or 0 if there
+    /// is none.
     pub(in crate::fleet) fn recall_port(
         &self,
         id: ContainerId,
@@ -199,12 +201,13 @@ impl Fleet {
         self.container(id).map_or(EndpointId::SYSTEM, ContainerVm::endpoint)
     }
 
-    /// The port ranges of the container VM's endpoint.
+    /// The host port ranges that the container VM's endpoint has reserved.
     fn reserved_ports(&self, id: ContainerId) -> &[PortRange] {
         self.endpoint(self.owner_of(id)).map_or(&[], |endpoint| &endpoint.policy.ports)
     }
 
-    /// The first free port that is both requested and in one of the endpoint's ranges.
+    /// Returns the first free host port that is both in the range that the client requested and in
+    /// a range that the endpoint has reserved.
     fn free_reserved_port(
         &self,
         id: ContainerId,
@@ -254,9 +257,10 @@ impl Fleet {
         free
     }
 
-    /// Returns the lowest port of the requested range that neither another owner nor another port
-    /// of this container VM holds, assuming that no port below `from` is free. If an earlier port
-    /// of the VM came from the same range, the search resumes there.
+    /// Returns the lowest free host port in the range that the client requested, assuming that no
+    /// port below `from` is free. `own` lists the ports already allocated to this container VM,
+    /// which count as taken. If one of them came from the same range, the search resumes at that
+    /// port.
     fn free_port(
         &self,
         id: ContainerId,
@@ -361,8 +365,9 @@ impl Fleet {
         }
     }
 
-    /// Removes the VM's published ports from the index. Keeps another VM's entry for a port number
-    /// that this VM uses only on its own address.
+    /// Removes the VM's published ports from the index of host ports. Leaves entries of other VMs
+    /// alone: a port that this VM publishes only on its own address may have the same number as
+    /// another VM's host port.
     pub(in crate::fleet) fn unpublish(&mut self, id: ContainerId, attachments: &Attachments) {
         for port in attachments.ports.iter().filter(|port| port.taken > 0).map(host_port) {
             if self.indexes.published.get(&port).is_some_and(|other| other.container == id) {

@@ -20,7 +20,8 @@ use std::sync::Arc;
 const FIRST: HostId = HostId::from_bytes([0; 16]);
 
 impl Indexes {
-    /// Indexes the host's switch, addresses and ports, replacing the entries for `before`.
+    /// Indexes the host's switch address, IP addresses and service ports. Replaces the entries for
+    /// `before`, the host's previous record.
     pub fn put_switch(&mut self, host: &Host, before: Option<&Host>) {
         if let Some(before) = before {
             if before.cluster == host.cluster && Arc::ptr_eq(&before.facts, &host.facts) {
@@ -80,8 +81,9 @@ impl Fleet {
         self.indexes.addresses.is_empty() || from.next().is_some_and(|(own, _)| *own == address)
     }
 
-    /// Rejects a host whose switch has the key of another host's switch, because peers would
-    /// receive from only one of the two. The first host keeps the key.
+    /// Rejects a host whose switch reports the same public key as another host's switch, because
+    /// other switches would accept tunnel traffic from only one of the two. The host that
+    /// registered first keeps the key.
     pub(in crate::fleet) fn check_switch(
         &self,
         id: HostId,

@@ -13,8 +13,8 @@ use berth_wire::planted::{self, Bug};
 
 impl Fleet {
     /// Returns the first required rule that a placement on `host` would violate, ignoring datastore
-    /// rules. With `counting: false`, checks only the rules that do not depend on other placements,
-    /// which may change at any time.
+    /// rules. With `counting: false`, skips the rules that count other placements, because those
+    /// counts may change at any time.
     pub fn rule_against_host(
         &self,
         host: &Host,
@@ -58,8 +58,9 @@ impl Fleet {
                 let place = bucket.as_ref().map(std::slice::from_ref);
                 let place = place.map_or(PlacementBuckets::Nowhere, PlacementBuckets::In);
                 let group = self.group_of(rule);
-                // Computing the minimum for a `spread` rule may visit many hosts. Skip it for a
-                // host that cannot reach the disks, which the datastore filter refuses anyway.
+                // Computing a `spread` rule's least populated bucket may visit many hosts. Skip
+                // that for a host that cannot reach the VM's disks, because the datastore filter
+                // refuses such a host anyway.
                 let reaches_disks =
                     || request.anchors().all(|id| host.facts.datastores.contains_key(&id));
                 let least =
@@ -70,7 +71,8 @@ impl Fleet {
         }
     }
 
-    /// Whether the request is a move that leaves a violated rule no worse than it is.
+    /// Whether the request is a migration that violates `rule` no more on `host` than on its source
+    /// host.
     fn is_no_worse(&self, host: &Host, rule: &RuleMatch, request: &AdmissionRequest<'_>) -> bool {
         let origin = request.origin.filter(|_| !planted::is(Bug::ViolationBlocksMoves));
         let Some((origin, source)) = origin.and_then(|it| Some((it, self.host(it.host)?))) else {
@@ -93,9 +95,9 @@ impl Fleet {
         after <= before && after <= before.saturating_sub(self.transient_breaks(source, rule))
     }
 
-    /// The number of rule violations on a host that are about to end, because other members are
-    /// migrating out of the host's bucket or are being removed from the host. A migration may not
-    /// trade such violations for a lasting violation elsewhere.
+    /// The number of violations of `rule` on a host that are about to end, because other VMs that
+    /// the rule counts are migrating away or being removed. Such temporary violations on a source
+    /// host must not justify a migration that causes a lasting violation on the target.
     fn transient_breaks(&self, host: &Host, rule: &RuleMatch) -> u32 {
         let Some(scope) = rule.scope().filter(|_| !rule.attracts()) else { return 0 };
         let Some(bucket) = self.bucket(host, scope) else { return 0 };
@@ -150,8 +152,9 @@ impl Fleet {
         Ok(())
     }
 
-    /// Returns the required rule, if any, that forces all disks of a placement onto one datastore
-    /// of any choice: a `together` rule with datastore scope that has no members yet.
+    /// Returns the required rule, if any, that forces all disks of a placement onto a single
+    /// datastore but leaves open which one. That is a `together` rule with datastore scope whose
+    /// group has no members yet.
     pub fn disks_together<'a>(&self, request: &AdmissionRequest<'a>) -> Option<&'a RuleMatch> {
         request.matched.required.iter().find(|rule_match| {
             request.is_new()
@@ -161,10 +164,11 @@ impl Fleet {
         })
     }
 
-    /// Returns the minimum against which a `Spread` rule measures skew: the fewest selected VMs and
-    /// reservations in any eligible bucket. A bucket is eligible if one of its hosts accepts
-    /// placements, matches the request's cluster, host, labels, networks and required host rules,
-    /// and reaches the request's [`Anchor`] disks. Free capacity is ignored.
+    /// Returns the fewest VMs and reservations that a `Spread` rule selects in any eligible bucket
+    /// (such as a host or fault domain). The rule measures skew against this minimum. A bucket is
+    /// eligible if one of its hosts accepts placements, matches the request's cluster, host,
+    /// labels, networks and required host rules, and reaches the request's [`Anchor`] disks. Free
+    /// capacity is ignored.
     pub fn least(
         &self,
         rule_match: &RuleMatch,
@@ -243,8 +247,8 @@ impl Fleet {
     }
 }
 
-/// `missing_level` is the fault domain level that the host lacks, if that is the reason for the
-/// refusal.
+/// Builds the placement refusal for a violated rule. `missing_level` is the fault domain level that
+/// the host lacks, if that is the reason for the refusal.
 fn refusal(rule: &Rule, missing_level: Option<&Scope>) -> PlacementRefusal {
     let kind = rule.spec.kind.name();
     let kind = match missing_level {

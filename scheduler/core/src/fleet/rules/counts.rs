@@ -25,13 +25,13 @@ impl Fleet {
         matched
     }
 
-    /// The counts for one rule and one value of its `each` label. `None` if the group has no
-    /// members.
+    /// The numbers of placed VMs and reservations that one rule counts for one value of its `each`
+    /// label. `None` if there are no such placements.
     pub fn group(&self, key: &GroupKey) -> Option<&Arc<GroupCounts>> {
         self.groups.get(key)
     }
 
-    /// The counts of the group to which a rule match belongs.
+    /// The member counts of the rule group that the matched VM or reservation belongs to.
     pub fn group_of(&self, rule_match: &RuleMatch) -> Option<&GroupCounts> {
         if self.groups.is_empty() {
             None
@@ -55,8 +55,9 @@ impl Fleet {
         self.levels.hosts_of(cluster).filter_map(|id| self.host(id))
     }
 
-    /// Returns the bucket in which a member on `host` is counted. `None` for the datastore scope,
-    /// or if the host has no fault domain at that level.
+    /// Returns the bucket (host, fault domain or cluster) in which a rule with this `scope` counts
+    /// a VM on `host`. `None` for the datastore scope, or if the host has no fault domain at that
+    /// level.
     pub fn bucket(&self, host: &Host, scope: &Scope) -> Option<Bucket> {
         match scope {
             Scope::Host => Some(Bucket::host(host.id)),
@@ -66,7 +67,8 @@ impl Fleet {
         }
     }
 
-    /// Adds a member on `host` to the counts of its rules, or removes it.
+    /// Adds a VM or reservation on `host` to the member counts of the placement rules that match
+    /// it, or subtracts it.
     pub(in super::super) fn count_on_host(
         &mut self,
         matched: &MatchedRules,
@@ -88,8 +90,8 @@ impl Fleet {
         }
     }
 
-    /// Adds a member with disks on `datastores` to the counts of its rules, or removes it.
-    /// `datastores` must have no duplicates.
+    /// Adds a VM or reservation with disks on `datastores` to the member counts of the datastore
+    /// rules that match it, or subtracts it. `datastores` must have no duplicates.
     pub(in super::super) fn count_on_datastores(
         &mut self,
         matched: &MatchedRules,

@@ -17,8 +17,9 @@ pub enum PlacementBuckets<'a> {
     /// The host has no fault domain at the rule's level. This violates every rule that restricts
     /// the placement.
     Nowhere,
-    /// One bucket, or one bucket per datastore for the datastore scope. Empty for a placement
-    /// without disks, which satisfies the rule.
+    /// The buckets in which the rule counts the placement: a single host, fault domain or cluster,
+    /// or one bucket per datastore for the datastore scope. Empty for the datastore scope if the
+    /// placement has no disks, which satisfies the rule.
     In(&'a [Bucket]),
 }
 
@@ -32,10 +33,10 @@ pub fn allows(
     breaks(rule_match, group, place, least) == 0
 }
 
-/// Returns the number of violations that a placement in `place` would cause. `group` must not count
-/// the placement itself. `least` is the lowest subject count of any eligible bucket (see
-/// [`least`]), and only `Spread` uses it. Returns zero for `Hosts` and `Datastores`, which
-/// [`host_breaks`] and [`datastore_breaks`] evaluate.
+/// Returns the number of violations of the rule that a placement in `place` would cause. `group`
+/// must not count the placement itself. `least` is the lowest number of selected VMs and
+/// reservations in any eligible bucket (see [`least`]), and only `Spread` uses it. Returns zero for
+/// `Hosts` and `Datastores`, which [`host_breaks`] and [`datastore_breaks`] evaluate.
 pub fn breaks(
     rule_match: &RuleMatch,
     group: Option<&GroupCounts>,
@@ -58,7 +59,8 @@ pub fn breaks(
             (subjects(group, bucket) + 1).saturating_sub(least.saturating_add(*max_skew))
         }),
         RuleKind::Near { .. } if rule_match.subject => {
-            // The first member of an affinity group is its own peer, and can go anywhere.
+            // A VM that matches both sides of the `Near` rule may go anywhere while no peer is
+            // placed yet, because it serves as its own peer.
             if rule_match.peer && group.is_none_or(|group| !group.has_peer_in_bucket()) {
                 return 0;
             }
@@ -87,8 +89,8 @@ pub fn cost(rule_match: &RuleMatch, breaks: u32) -> u32 {
     }
 }
 
-/// Whether this placement can violate the rule at all. A placement that a `Near` rule matches only
-/// as a peer cannot.
+/// Whether this placement can violate the rule at all. For example, a `Near` rule does not restrict
+/// a VM that it matches only as a peer, meaning a VM that others must be near.
 fn restricts(rule_match: &RuleMatch) -> bool {
     match rule_match.kind() {
         RuleKind::Away { .. } => true,
@@ -101,9 +103,9 @@ fn restricts(rule_match: &RuleMatch) -> bool {
     }
 }
 
-/// Counts violations of `Together`: the subjects in other buckets. If the subjects already occupy
-/// several buckets, any occupied bucket counts as zero, because another member there does not
-/// worsen the violation.
+/// Counts the violations of a `Together` rule: the selected VMs and reservations outside the
+/// placement's bucket. If they already occupy several buckets, a placement in any occupied bucket
+/// counts as zero, because it does not worsen the violation.
 fn together(group: Option<&GroupCounts>, buckets: &[Bucket]) -> u32 {
     let Some(group) = group.filter(|group| group.occupied() > 0) else {
         return u32::try_from(buckets.len()).unwrap_or(u32::MAX) - 1;
@@ -114,8 +116,8 @@ fn together(group: Option<&GroupCounts>, buckets: &[Bucket]) -> u32 {
     })
 }
 
-/// Counts the rule's selected VMs and reservations in the bucket whose `unless_same` label differs
-/// from `same`.
+/// Counts the VMs and reservations that the rule selects in `bucket`, except those whose value of
+/// the rule's `unless_same` label equals `same`.
 fn others(group: Option<&GroupCounts>, bucket: Bucket, same: Option<&str>) -> u32 {
     let Some(tally) = group.and_then(|group| group.tally(bucket)) else { return 0 };
     let sharing = same.and_then(|value| tally.same.get(value)).copied().unwrap_or(0);

@@ -7,17 +7,22 @@ use imbl::OrdMap;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The counts of one rule for one value of its `each` label.
+/// The numbers of VMs and reservations (members) that one placement rule counts, for one value of
+/// the rule's `each` label.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupCounts {
-    /// Number of members that the selector matches, including members in no bucket. A member with
-    /// disks on two datastores counts once here, and once in each bucket.
+    /// Number of VMs and reservations that the rule's selector matches, including those on hosts
+    /// that lack the rule's fault domain level. A VM with disks on two datastores counts once here,
+    /// although it counts in each datastore's entry in `buckets`.
     subjects: u32,
-    /// Number of peers: the members that a `near` or `away` rule refers to.
+    /// Number of peers: the VMs and reservations that a `near` or `away` rule keeps other VMs near
+    /// to or away from.
     peers: u32,
-    /// Number of buckets that hold a peer.
+    /// Number of buckets (hosts, fault domains, clusters or datastores) that hold at least one peer
+    /// of a `near` or `away` rule.
     peer_buckets: u32,
-    /// The counts of each non-empty bucket.
+    /// The member counts of each host, fault domain, cluster or datastore that has a member of this
+    /// rule group.
     buckets: OrdMap<Bucket, BucketCounts>,
     /// Histogram: maps each value of [`BucketCounts::subjects`] to the number of buckets with that
     /// value. Has no zero entries.
@@ -29,8 +34,8 @@ pub struct GroupCounts {
 pub struct BucketCounts {
     pub subjects: u32,
     pub peers: u32,
-    /// Number of selected members for each value of the rule's `unless_same` label, if the rule has
-    /// such a label.
+    /// If the rule has an `unless_same` label, the number of selected VMs and reservations in this
+    /// bucket for each value of that label.
     pub same: BTreeMap<Arc<str>, u32>,
 }
 
@@ -40,7 +45,8 @@ impl BucketCounts {
     }
 }
 
-/// A member's roles in a rule, and its value of the `unless_same` label.
+/// How one VM or reservation counts in a placement rule: as selected by the rule, as a peer, or
+/// both, and with which value of the `unless_same` label.
 #[derive(Clone, Copy, Debug)]
 pub struct Counted<'a> {
     pub subject: bool,
@@ -61,8 +67,8 @@ impl GroupCounts {
         self.subjects == 0 && self.peers == 0
     }
 
-    /// Whether any peer is in a bucket. A peer is in no bucket if its host lacks the rule's fault
-    /// domain level.
+    /// Whether any peer of this `near` or `away` rule is counted in some bucket, such as a host or
+    /// rack. A peer is not counted if its host lacks the rule's fault domain level.
     pub fn has_peer_in_bucket(&self) -> bool {
         self.peer_buckets > 0
     }
@@ -79,27 +85,32 @@ impl GroupCounts {
         self.tally(bucket).map_or(0, |tally| tally.peers)
     }
 
-    /// The non-empty buckets, in byte order.
+    /// The hosts, fault domains, clusters or datastores that have a member of this rule group, with
+    /// their counts, ordered by the bytes of their ids.
     pub fn buckets(&self) -> impl Iterator<Item = (Bucket, &BucketCounts)> {
         self.buckets.iter().map(|(bucket, tally)| (*bucket, tally))
     }
 
-    /// The number of buckets with a member that the rule's selector matches.
+    /// The number of buckets (such as hosts or fault domains) that hold a VM or reservation
+    /// selected by the rule.
     pub fn occupied(&self) -> u32 {
         self.histogram.values().sum()
     }
 
-    /// The lowest non-zero number of selected members in any bucket.
+    /// The number of VMs and reservations that the rule selects in the least populated bucket (such
+    /// as a host or fault domain), ignoring empty buckets.
     pub fn lowest(&self) -> Option<u32> {
         self.histogram.first_key_value().map(|(count, _)| *count)
     }
 
-    /// The highest number of selected members in any bucket.
+    /// The number of VMs and reservations that the rule selects in the most populated bucket (such
+    /// as a host or fault domain).
     pub fn highest(&self) -> u32 {
         self.histogram.last_key_value().map_or(0, |(count, _)| *count)
     }
 
-    /// Adds a member to `buckets`, which must have no duplicates.
+    /// Counts one more VM or reservation of this rule group in each of `buckets`, which must have
+    /// no duplicates.
     pub fn enter(&mut self, counted: Counted<'_>, buckets: &[Bucket]) {
         self.subjects += u32::from(counted.subject);
         self.peers += u32::from(counted.peer);
@@ -122,7 +133,7 @@ impl GroupCounts {
         }
     }
 
-    /// Removes a member that was added with the same arguments.
+    /// Subtracts a VM or reservation that [`Self::enter`] counted with the same arguments.
     pub fn leave(&mut self, counted: Counted<'_>, buckets: &[Bucket]) {
         self.subjects -= u32::from(counted.subject);
         self.peers -= u32::from(counted.peer);
@@ -151,7 +162,8 @@ impl GroupCounts {
         }
     }
 
-    /// Updates the histogram after the number of selected members in a bucket has changed.
+    /// Updates the histogram of bucket sizes after the number of selected VMs and reservations in
+    /// one bucket has changed from `from` to `to`.
     fn update_histogram(&mut self, from: u32, to: u32) {
         if from > 0
             && let Some(count) = self.histogram.get_mut(&from)

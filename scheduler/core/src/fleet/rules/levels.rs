@@ -45,7 +45,8 @@ impl HostPosition {
         self.domains.iter().find(|(name, _)| name == level).map(|(_, bucket)| *bucket)
     }
 
-    /// Whether a member is counted in the same cluster and fault domains at both positions.
+    /// Whether both host positions have the same cluster and fault domains, so that placement rules
+    /// count a VM identically at either.
     pub(super) fn same_buckets(&self, other: &HostPosition) -> bool {
         self.cluster == other.cluster && self.domains == other.domains
     }
@@ -57,11 +58,12 @@ impl HostPosition {
 pub struct ScopeBuckets {
     open: u32,
     closed: OrdSet<Bucket>,
-    /// The hosts in each bucket. Empty for the host scope, where each bucket is a single host.
+    /// The hosts that belong to each cluster or fault domain, or reach each datastore. Empty for
+    /// the host scope, where each bucket is a single host.
     members: OrdMap<Bucket, BucketHosts>,
 }
 
-/// The hosts that are in one bucket, or that can reach one datastore.
+/// The hosts that belong to one cluster or fault domain, or that can reach one datastore.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BucketHosts {
     pub hosts: OrdSet<HostId>,
@@ -69,12 +71,14 @@ pub struct BucketHosts {
 }
 
 impl ScopeBuckets {
-    /// The number of buckets with a host that accepts placements.
+    /// The number of buckets (hosts, fault domains, clusters or datastores) in this scope that have
+    /// a host accepting placements.
     pub fn open(&self) -> u32 {
         self.open
     }
 
-    /// The buckets in which no host accepts placements.
+    /// The buckets (hosts, fault domains, clusters or datastores) of this scope in which no host
+    /// accepts placements.
     pub fn closed(&self) -> impl Iterator<Item = Bucket> {
         self.closed.iter().copied()
     }
@@ -136,7 +140,8 @@ pub(in super::super) struct Levels {
 }
 
 impl Levels {
-    /// The buckets of a rule scope, or `None` for a fault domain level that no host names.
+    /// Returns all hosts, clusters, datastores or fault domains that a rule with this scope counts
+    /// in, or `None` for a fault domain level that no host has.
     pub fn level(&self, scope: &Scope) -> Option<&ScopeBuckets> {
         match scope {
             Scope::Host => Some(&self.hosts),

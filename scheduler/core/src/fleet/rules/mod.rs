@@ -61,7 +61,8 @@ impl Bucket {
         Bucket(*id.as_bytes())
     }
 
-    /// The domain at the end of `path`, whose outermost level comes first.
+    /// Returns the bucket of the fault domain that `path` identifies. `path` lists (level, name)
+    /// pairs, from the outermost level inwards.
     pub fn domain(path: &[(String, String)]) -> Bucket {
         use sha2::Digest as _;
         let mut hash = sha2::Sha256::new();

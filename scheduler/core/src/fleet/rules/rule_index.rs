@@ -21,7 +21,8 @@ type Labels = BTreeMap<String, String>;
 /// The rules that match one request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MatchedRules {
-    /// The required rules. Both lists are ordered by rule id.
+    /// The matching rules that are required rather than preferred. This list and the list of
+    /// preferred rules are both ordered by rule id.
     pub required: Vec<RuleMatch>,
     pub preferred: Vec<RuleMatch>,
 }
@@ -40,7 +41,8 @@ impl MatchedRules {
     }
 }
 
-/// One rule that matches a request, and the role in which it matches.
+/// One placement rule that matches a request, and whether the request is selected by the rule, is a
+/// peer that the rule refers to, or both.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RuleMatch {
     pub rule: Arc<Rule>,
@@ -64,7 +66,8 @@ impl RuleMatch {
         self.rule.spec.kind.scope()
     }
 
-    /// Whether the rule keeps its members in one bucket.
+    /// Whether this is an affinity rule, which keeps its VMs on the same host, fault domain,
+    /// cluster or datastore.
     pub fn attracts(&self) -> bool {
         matches!(self.kind(), RuleKind::Together { .. } | RuleKind::Near { .. })
     }
@@ -132,7 +135,8 @@ struct EndpointRules {
     rest: OrdSet<RuleId>,
 }
 
-/// The index entry under which a selector is stored.
+/// The key under which the rule index files a label selector, derived from one of the selector's
+/// terms.
 enum SelectorSlot<'a> {
     Values(&'a str, &'a BTreeSet<String>),
     Name(&'a str),

@@ -24,20 +24,21 @@ pub enum PlacedSubject {
     Reservation(ReservationId),
 }
 
-/// A violation of a rule in one bucket.
+/// A violation of a placement rule in one host, fault domain, cluster or datastore.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Broken {
     pub rule: Arc<Rule>,
     /// The value of the rule's `each` label, or empty if the rule has no `each`.
     pub value: Arc<str>,
-    /// `None` for members that are in no bucket of the rule's scope, and for rules that have no
-    /// scope.
+    /// The host, fault domain, cluster or datastore in which the rule is violated. `None` for VMs
+    /// that are in no bucket of the rule's scope, and for rules that have no scope.
     pub bucket: Option<Bucket>,
-    /// The members that violate the rule in this bucket, in ascending order.
+    /// The container VMs and reservations that violate the rule in this bucket, sorted.
     pub who: Vec<PlacedSubject>,
 }
 
-/// The constraints on a member's hosts: pins, host labels, networks and host rules.
+/// The constraints that limit which hosts a VM or reservation may use: cluster and host pins, host
+/// labels, networks and host rules.
 type Eligibility<'a> = (
     Option<ClusterId>,
     Option<HostId>,
@@ -61,9 +62,9 @@ impl Fleet {
         self.rules().flat_map(|rule| self.broken(rule)).collect()
     }
 
-    /// Returns the violated required rules of `owner`, each with the number of members that violate
-    /// it. [`EndpointId::SYSTEM`] gets the rules of all endpoints. Only rules whose counts show a
-    /// possible violation are examined member by member.
+    /// Returns the violated required rules of `owner`, each with the number of VMs and reservations
+    /// that violate it. [`EndpointId::SYSTEM`] gets the rules of all endpoints. Individual
+    /// placements are examined only for rules whose aggregate counts show a possible violation.
     pub fn violated_rules(&self, owner: EndpointId) -> Vec<(&Arc<Rule>, usize)> {
         let own =
             self.rules().filter(|rule| [EndpointId::SYSTEM, rule.meta.endpoint].contains(&owner));
@@ -150,7 +151,8 @@ impl Fleet {
         all
     }
 
-    /// Returns `None` for a container VM or reservation that has no allocation in the rule's scope.
+    /// Returns the host and datastores at which a rule counts a container VM or reservation, or
+    /// `None` if it has no allocation in the rule's scope.
     fn subject_position(
         &self,
         subject: PlacedSubject,
@@ -178,10 +180,10 @@ impl Fleet {
         on_host || stores.into_iter().any(|id| evaluate::datastore_breaks(&one.rule_match, id) > 0)
     }
 
-    /// Collects the members that violate the rule, by bucket. A member violates the rule if it
-    /// could not be placed in its bucket as a new member. `Spread` and `Together` are judged per
-    /// bucket instead: the fullest buckets violate `Spread`, and all but the fullest violate
-    /// `Together`.
+    /// Collects the VMs and reservations that violate the rule, by bucket (such as host or fault
+    /// domain). A VM violates the rule if the rule would refuse it as a new placement in its
+    /// current bucket. `Spread` and `Together` are judged per bucket instead: the fullest buckets
+    /// violate `Spread`, and all but the fullest violate `Together`.
     fn collect_violations(
         &self,
         scope: &Scope,
@@ -241,8 +243,9 @@ impl Fleet {
         }
     }
 
-    /// For a `spread` rule, returns the fewest selected members in any bucket that this member may
-    /// use. `minimums` caches the results, because each computation visits many hosts.
+    /// For a `spread` rule, returns the fewest selected VMs and reservations in any bucket (such as
+    /// a host or fault domain) in which this VM or reservation may be placed. `minimums` caches the
+    /// results, because each computation visits many hosts.
     fn least_for<'a>(
         &'a self,
         one: &SubjectPosition,
@@ -272,8 +275,8 @@ impl Fleet {
     }
 }
 
-/// Whether another bucket than `bucket` has the most selected members. On a tie, the first bucket
-/// counts as the fullest.
+/// Whether `bucket` is not the bucket with the most VMs and reservations that the rule selects. On
+/// a tie, the first bucket counts as the fullest.
 fn is_outside_fullest_bucket(group: &GroupCounts, bucket: Bucket) -> bool {
     let fullest = group
         .buckets()

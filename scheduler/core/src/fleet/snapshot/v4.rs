@@ -27,8 +27,8 @@ use std::sync::Arc;
 
 pub(super) const VERSION: u16 = 4;
 
-/// The borrowed form for encoding. The field order is the format; `SnapshotIn` has the same fields,
-/// owned.
+/// A fleet snapshot that borrows its data, for encoding. The order of the fields defines the stored
+/// format. `SnapshotIn` has the same fields, owned.
 #[derive(Serialize)]
 struct SnapshotOut<'a> {
     index: u64,
@@ -58,7 +58,7 @@ struct SnapshotOut<'a> {
     revoked: &'a Revocations,
 }
 
-/// The owned form for decoding.
+/// A decoded fleet snapshot: the fields of `SnapshotOut`, with owned data.
 #[derive(Deserialize)]
 pub(super) struct SnapshotIn {
     index: u64,
@@ -109,7 +109,8 @@ struct HeldOut<'a> {
     numa: &'a [Resources],
 }
 
-/// A decoded host. The totals are ignored, and recomputed from the placements.
+/// A host as decoded from a snapshot. Its stored allocation totals are ignored, and recomputed from
+/// the placements.
 #[derive(Deserialize)]
 struct HostIn {
     id: HostId,
@@ -155,7 +156,8 @@ impl From<HostIn> for HostRecord {
     }
 }
 
-/// A reservation with the index of its spec, which many reservations share.
+/// A reservation in a snapshot. It refers to its spec by a position in the snapshot's list of
+/// specs, because many reservations share one spec.
 #[derive(Serialize, Deserialize)]
 struct StoredReservation {
     id: ReservationId,

@@ -49,8 +49,8 @@ pub fn set_store(label: &str, place: Option<StorePlace>) -> CommandBody {
     CommandBody::SetVolumeStore { endpoint: ENDPOINT, label: label.to_owned(), store }
 }
 
-/// A volume store location that covers every datastore from [`storing`], in the folder that
-/// [`new_volume`] uses.
+/// A volume store location that allows every datastore of the hosts that [`storing`] describes. It
+/// uses the same folder as [`new_volume`].
 pub fn any_datastore() -> StorePlace {
     StorePlace::Class { class: "disk".to_owned(), folder: "main".to_owned() }
 }

@@ -367,7 +367,8 @@ fn removed_vm_files_are_deleted_by_last_host_or_host_sharing_datastore() {
     assert_eq!(discards_on(&cell, 1), Some(1));
     cell.apply(remove(2, false)).unwrap();
     assert_eq!(discards_on(&cell, 2), Some(1));
-    // A `Discarded` report for a stopped VM is accepted from any host.
+    // For a VM that was already stopped when it was removed, any host may report that the files
+    // were deleted (`Discarded`).
     assert_eq!(cell.discarded(1, 2), Change::Observed { changed: 1 });
 }
 

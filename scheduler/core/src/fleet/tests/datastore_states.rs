@@ -27,7 +27,8 @@ fn forget(cell: &mut Cell, n: u8) -> Result<Change, Rejection> {
     cell.apply_as_system(CommandBody::ForgetDatastore { datastore: store_id(n) })
 }
 
-/// Tries to forget datastore `n`, and returns the object that blocks it.
+/// Tries to remove the record of datastore `n`, and returns the description of the object that
+/// blocks the removal.
 fn forget_blocker(cell: &mut Cell, n: u8) -> String {
     match forget(cell, n) {
         Err(Rejection::InUse { what, by }) => {
@@ -86,8 +87,8 @@ fn slow_datastore_allows_starts_but_refuses_new_disks() {
     cell.create_volume(new_volume(3, 100)).unwrap();
     cell.create(3, 100, demand());
 
-    // The first release ignored slow datastores, and its logs must always replay with the same
-    // result.
+    // At the first feature level, a slow datastore still accepts new disks. The first release
+    // behaved that way, and its logs must always replay with the same result.
     let mut cell = Cell::shared(1);
     cell.host(1, facts_with_faults(1, &[100], &[(100, Slow)]));
     cell.create(1, 100, demand());
@@ -113,7 +114,8 @@ fn datastore_can_be_forgotten_only_when_unused() {
     cell.apply(CommandBody::RemoveVolume { id: volume_id(1), keep: false }).unwrap();
     assert_eq!(forget_blocker(&mut cell, 102), "volume store fast of endpoint default");
     cell.apply_as_system(set_store("fast", None)).unwrap();
-    // No host can discard the files that the container and the volume left on the datastore.
+    // The removals of the container and the volume stay pending, because no host reaches the lost
+    // datastore to delete their files.
     assert_eq!((cell.state_name(1), cell.fleet.volumes().count()), ("removing", 1));
     forget(&mut cell, 102).unwrap();
     assert_eq!((cell.state_name(1), cell.fleet.volumes().count()), ("gone", 0));
@@ -127,12 +129,14 @@ fn datastore_can_be_forgotten_only_when_unused() {
     let image = format!("image {}, which is on no other datastore", IMAGE.short());
     assert_eq!(forget_blocker(&mut cell, 100), image);
 
-    // A forgotten datastore that reappears is registered as empty.
+    // If a host reports the datastore again after its record was removed, it is registered with no
+    // allocated space.
     cell.host(2, storing(2, &[102]));
     assert_eq!(cell.fleet.datastore(store_id(102)).unwrap().charged, Bytes::ZERO);
 }
 
-/// A removed volume's name can be reused, so the operator needs the id to cancel the cleanup.
+/// The name of a removed volume can be reused, so the operator must use the volume's id to cancel
+/// the pending deletion of its files.
 #[test]
 fn cleanup_of_removed_volume_on_lost_datastore_is_cancelled_by_id() {
     let mut cell = Cell::with_volumes(1);

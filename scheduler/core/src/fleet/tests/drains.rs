@@ -51,7 +51,8 @@ fn vms_stopped_by_host_shutdown_restart_after_reboot_unless_user_stops_them() {
     assert_eq!((cell.state_name(1), maintenance_and_drain(&cell)), ("exited", (true, true)));
     cell.fleet = Fleet::decode(&cell.fleet.encode()).unwrap();
     boot(&mut cell);
-    // The node had no time to report this exit before the reboot.
+    // VM 3's exit is reported only after the host has rebooted, because the node had no time to
+    // report it during the shutdown.
     cell.exited(3, 1, Epoch(1), 255);
     assert_eq!([1, 2, 3].map(|n| cell.host_of(n)), [Some(1), None, Some(1)]);
     assert_eq!(

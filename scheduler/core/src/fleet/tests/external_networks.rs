@@ -56,8 +56,8 @@ fn external_network_takes_first_nic_and_requires_host_with_uplink() {
     cell.apply(disconnect(2, 3)).unwrap();
     cell.place(2, place(2)).unwrap();
 
-    // An external network determines where its containers may run, so it cannot be removed while
-    // any is attached, even if stopped.
+    // An external network determines on which hosts its containers may run, so the network cannot
+    // be removed while any container is attached, even a stopped container.
     cell.exited(1, 1, Epoch(1), 0);
     assert!(matches!(cell.apply(remove_network(3)), Err(Rejection::InUse { .. })));
     cell.apply(disconnect(1, 3)).unwrap();
@@ -75,7 +75,8 @@ fn ports_on_containers_own_address_use_no_host_ports() {
     cell.run(2, 1);
     cell.run(3, 1);
     assert_eq!((host_ports(&cell, 2), published(&cell)), (vec![80, 80], 1));
-    // Network 1 sorts first by name, so it becomes the default route.
+    // Network 1 sorts first by name, so connecting it would make it the default route. That would
+    // move container 2's published port 80 to the hosts, where the port is taken.
     let refused = cell.apply(connect(2, nic(1))).unwrap_err();
     assert!(matches!(refused, Rejection::PortTaken { .. }), "{refused}");
     cell.exited(1, 1, epoch, 0);

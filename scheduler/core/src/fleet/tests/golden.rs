@@ -479,7 +479,8 @@ fn snapshot_encoding_version_5_is_stable() {
     assert_eq!(decoded.state_hash(), cell.fleet.state_hash());
 }
 
-/// Replicas that run the first release compare their state hash with this value.
+/// The state hash must not change, because replicas that still run the first release compute this
+/// value and compare it with their peers' hash.
 #[test]
 fn state_hash_without_volumes_is_stable() {
     assert_eq!(format!("{:016x}", Fleet::default().state_hash()), "defbcc9cb599a078");

@@ -67,7 +67,8 @@ fn only_source_or_target_can_report_live_migration_outcome() {
         assert_eq!([1, 2].map(|host| placed(&cell, host)), [0, 1]);
         assert_eq!(cell.fleet.container(vm_id(1)).unwrap().epoch, Epoch(1));
         assert_eq!(outcome(&cell).name(), "moved");
-        // The other host's late report of the first migration must not complete the next migration.
+        // Both hosts report a migration's outcome. The second host's late report of the first
+        // migration must not complete the VM's next migration.
         cell.apply(migrate(&[(1, 1)], Live)).unwrap();
         let late = Fact::VmMoved { container: vm_id(1), number, cost: MigrationCost::default() };
         assert_eq!(cell.observe(3 - reporter, late), Change::Nothing);

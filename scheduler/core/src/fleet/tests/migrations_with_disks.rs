@@ -86,8 +86,8 @@ fn disks_are_charged_on_both_datastores_until_source_copies_are_deleted() {
     let cleared = end_job(&mut cell, None);
     assert!(matches!(cleared, VolumeWork::Clear { datastore, .. } if datastore == store_id(101)));
     assert_eq!(charged(&cell), [Bytes::ZERO, all]);
-    // Migrating back is refused: the pending order to delete the old delta disk would delete the
-    // new copy.
+    // Migrating back to host 1 is refused: that host still has an order to delete the VM's old
+    // delta disk, and would delete the newly copied disk instead.
     assert!(refusal(&mut cell, migrate(&[(1, 1)], Live)).contains("still being deleted"));
     cell.discarded(1, 1);
     cell.apply(migrate(&[(1, 1)], Live)).unwrap();

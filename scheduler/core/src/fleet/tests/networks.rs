@@ -416,8 +416,8 @@ fn snapshot_preserves_networks_and_attachments() {
     decoded.check_invariants().unwrap();
     assert_eq!(decoded.state_hash(), cell.fleet.state_hash());
     assert_eq!(decoded.network(network_id(1)), cell.fleet.network(network_id(1)));
-    // The decoded fleet must allocate the same next address, although it has no memory of the last
-    // allocation.
+    // The fleet decoded from a snapshot must allocate the same next IP address as the original,
+    // although snapshots do not store where the last address search ended.
     let body = new_container(2, attached(vec![nic(1)], Vec::new()));
     let (index, time) = (cell.index + 1, Timestamp(cell.time + 1));
     decoded.apply(index, time, command(ENDPOINT, body.clone())).unwrap();

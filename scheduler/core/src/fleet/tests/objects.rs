@@ -200,7 +200,8 @@ fn force_removed_image_record_remains_until_last_container_is_removed() {
     assert!(matches!(cell.fleet.image_by_prefix(ENDPOINT, "01"), Prefixed::None));
     let another = cell.apply(new_container(2, spec(demand())));
     assert_eq!(another, Err(Rejection::NoSuchImage(IMAGE)));
-    // The image's record and disk remain, so that its existing containers can still start.
+    // The removed image's record and base disk remain, so that containers already created from it
+    // can still start.
     assert!(cell.fleet.image(ENDPOINT, IMAGE).is_some());
     assert!(cell.fleet.needed_images(store_id(100)).contains(&IMAGE));
     cell.exited(1, 1, epoch, 0);

@@ -18,8 +18,8 @@ struct Occupant<'a> {
     demand: &'a Demand,
     host: Option<HostId>,
     stores: BTreeSet<DatastoreId>,
-    /// Two flags: whether this step placed the VM or reservation on its host, and whether on its
-    /// datastores.
+    /// Whether the command under test placed this VM or reservation on its host, and whether it
+    /// placed the disks on their datastores.
     newly_placed: (bool, bool),
 }
 
@@ -141,15 +141,16 @@ fn check_rule_matching(fleet: &Fleet) -> Outcome {
     Ok(())
 }
 
-/// Checks by pairwise comparison that no placement made in this step violates a required rule.
-/// `alone` means that the step placed or ended nothing else.
+/// Checks, by comparing all pairs of placements, that no placement made between `before` and
+/// `after` violates a required rule. `alone` is true if only one placement was made in that step,
+/// and none ended.
 pub(super) fn check_rules(before: &Fleet, after: &Fleet, alone: bool) -> Outcome {
     prop_assert_eq!(violated_rule(before, after, after, alone), None);
     Ok(())
 }
 
-/// Describes the first required rule of `judge` that is violated by a placement made between
-/// `before` and `after`. All three fleets must have the same hosts.
+/// Describes the first required rule that is violated by a placement made between `before` and
+/// `after`. The rules are taken from the fleet `judge`. All three fleets must have the same hosts.
 pub(super) fn violated_rule(
     before: &Fleet,
     after: &Fleet,

@@ -110,7 +110,8 @@ fn first_fit(fleet: &Fleet, id: ContainerId) -> Option<Decision> {
     let vm = fleet.container(id)?;
     let matched = fleet.matched(vm.endpoint(), vm.labels());
     let image = fleet.image_datastores(vm);
-    // The capacity of the VM's own reservation is available to the VM.
+    // Release the VM's own reservation in a copy of the fleet, so that the reserved capacity counts
+    // as free for this VM.
     let mut without = fleet.clone();
     if let Some(held) = vm.reservation {
         without.end_reservation(
@@ -133,7 +134,8 @@ fn first_fit(fleet: &Fleet, id: ContainerId) -> Option<Decision> {
     Some(Decision::Host { host: host.id, epoch: vm.epoch.next() })
 }
 
-/// Applies the plan to both fleets and checks that they accept every item and return equal results.
+/// Applies the same placement decisions to two replicas of the fleet, and checks that both accept
+/// every decision and return equal results.
 fn apply_plan(
     one: &mut Fleet,
     two: &mut Fleet,

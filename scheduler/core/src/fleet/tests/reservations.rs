@@ -100,8 +100,8 @@ fn used_idempotency_key_does_not_block_reservation_at_first_feature_level() {
     assert_eq!(cell.reserve(1, sized(1), on(1)), Ok(reservation_id(1)));
 }
 
-/// A client is still waiting for the rest of its request when an earlier reservation of the request
-/// ends and frees capacity.
+/// Scenario: a client requests three reservations and gets two. One of the two is released while
+/// the client still waits for the third, which frees capacity for it.
 #[test]
 fn partly_released_request_can_reserve_remaining_items_but_not_be_replayed() {
     let mut cell = Cell::shared(1);
@@ -154,7 +154,8 @@ fn gang_is_reserved_atomically() {
     assert_eq!((placed(&cell, 1), cell.fleet.reservations().len()), (0, 0));
     let held = cell.reserve_all(vec![sized(2)], items([1, 1, 2]), gang);
     assert!(held.iter().all(Result::is_ok), "{held:?}");
-    // Without a gang, each item is decided independently.
+    // Unless the reservations are requested as a gang (all or nothing), each is accepted or refused
+    // independently.
     let mut alone = Cell::shared(1);
     let some = alone.reserve_all(vec![sized(2)], items([1, 1, 1]), None);
     assert_eq!(some.iter().filter(|item| item.is_ok()).count(), 2);

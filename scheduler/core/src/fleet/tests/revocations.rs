@@ -72,8 +72,9 @@ fn current_certificate_of_replica_cannot_be_revoked() {
     let refused = cell.apply(revoke("scheduler", "2"));
     assert_eq!(refused, Err(Rejection::ReplicaShows { replica: 2 }));
     assert!(cell.fleet.revocations().is_empty());
-    // After the replica presents a new certificate, only the new one is protected. A scheduler
-    // outside the Raft group has no protection.
+    // After the replica has published a new certificate, its old certificate can be revoked, but
+    // the new one cannot. The certificate of a scheduler outside the Raft group can always be
+    // revoked.
     let ReplicaInfo { newest, nodes, certified_at: old } = cell.fleet.replica_info(2).unwrap();
     let certified_at = Timestamp(cell.time);
     cell.apply(CommandBody::ReplicaSpeaks { replica: 2, newest, nodes, certified_at }).unwrap();
@@ -94,8 +95,8 @@ fn revocation_cutoff_spares_newer_certificates_and_never_decreases() {
     assert!(cell.fleet.revokes(&alice(700)) && !cell.fleet.revokes(&alice(701)));
     let again = cell.apply(revoke_until("client", "alice", 500));
     assert_eq!(again, Ok(Change::CertificatesRevoked { at: Timestamp(700) }));
-    // A cutoff in the future is clamped to the current time, so certificates issued later stay
-    // valid.
+    // A revocation's cutoff time is clamped to the current time if it is in the future, so
+    // certificates issued later stay valid.
     cell.apply(revoke_until("client", "alice", u64::MAX)).unwrap();
     assert!(cell.fleet.revokes(&alice(cell.time)) && !cell.fleet.revokes(&alice(cell.time + 1)));
 }

@@ -109,7 +109,8 @@ fn spread_rule_balances_only_across_eligible_racks() {
     assert_eq!(accepting_hosts(&cell, "app=web"), [1, 2, 3, 4]);
     cell.reserve(3, placement_spec("app=web"), on(1)).unwrap();
     assert_eq!(accepting_hosts(&cell, "app=web"), [3, 4]);
-    // A rack whose hosts are all in maintenance is excluded from the skew.
+    // The `spread` rule ignores a rack whose hosts are all in maintenance when it compares the
+    // racks' counts.
     for n in [3, 4] {
         let host = host_id(n);
         cell.apply(CommandBody::SetMaintenance { host, maintenance: true }).unwrap();
@@ -117,7 +118,8 @@ fn spread_rule_balances_only_across_eligible_racks() {
     assert_eq!(accepting_hosts(&cell, "app=web"), [1, 2]);
     cell.apply(CommandBody::SetMaintenance { host: host_id(4), maintenance: false }).unwrap();
     assert_eq!(accepting_hosts(&cell, "app=web"), [4]);
-    // A rack that the request's host pin rules out is also excluded.
+    // The `spread` rule also ignores a rack that the request cannot use because it is pinned to a
+    // host in another rack.
     let pinned = Demand { host: Some(host_id(1)), ..placement_spec("").demand };
     let pinned = PlacementSpec { demand: pinned, labels: labels("app=web") };
     assert_eq!(try_reserve(&cell, &pinned, on(1)), Ok(()));
@@ -193,7 +195,7 @@ fn datastore_rules_separate_disks_and_restrict_datastores() {
     let within = DatastoreSelector { ids: BTreeSet::from([store_id(101)]), ..Default::default() };
     cell.apply(rule(2, "app=web", RuleKind::Datastores { within, not: true })).unwrap();
     assert!(try_reserve(&cell, &request, disk(101).1).is_err());
-    // The delta disk of a stopped container VM still counts against the rule.
+    // The delta disk of a stopped container VM still counts against the per-datastore rule.
     cell.apply(CommandBody::RemoveRule { id: RuleId::from_bytes([2; 16]) }).unwrap();
     cell.apply(CommandBody::Release { ids: vec![reservation_id(1)] }).unwrap();
     let mut spec = spec(demand());
@@ -265,8 +267,8 @@ fn invalid_rule_is_refused() {
     }
 }
 
-/// A datastore rule must count volumes: spreading a database is useless unless its data is spread
-/// too.
+/// A per-datastore `apart` rule must count volumes: keeping database containers apart is useless
+/// unless their data is on different datastores too.
 #[test]
 fn datastore_apart_rule_counts_only_volumes_of_other_containers() {
     let mut cell = Cell::with_volumes(3);

@@ -180,8 +180,8 @@ fn restored_cell_adopts_storage_nics_in_use() {
     run_server(&mut cell);
     let mut backup = cell.fleet.clone();
 
-    // After the backup, a new client and a new file server take over the storage network addresses,
-    // and volume 2 becomes shared.
+    // After the backup is taken, a new container that mounts volume 1 and a new file server reuse
+    // the addresses on the volume's storage network, and volume 2 becomes shared.
     cell.exited(1, 2, epoch, 0);
     cell.apply(CommandBody::RemoveContainer { id: vm_id(1), force: false }).unwrap();
     cell.apply(RECONCILE).unwrap();

@@ -101,7 +101,8 @@ fn closed_incident_retains_diagnosis_evidence() {
     cell.run_labelled(1, 1, 100, "");
     let incident = cell.lose(1);
     let found_at = cell.fleet.incident(incident).unwrap().found_at;
-    // While a host boots, its keeper renews the lease before its node connects.
+    // Simulate the dead host booting again: its keeper renews the lease before its node connects,
+    // so the diagnosis is briefly `AgentDown`.
     let lease = LeaseStatus::Renewed(HostConnectivity::AgentDown);
     let evidence = vec![Evidence { witness: host_id(99), datastore: store_id(100), lease }];
     cell.time += 60_000;

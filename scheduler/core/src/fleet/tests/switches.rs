@@ -77,7 +77,8 @@ fn duplicate_switch_key_is_refused() {
     cell.apply(seen(3, 1)).unwrap();
 }
 
-/// Two diverged logs create different networks at the same index, as can happen after a restore.
+/// Two diverged logs create different networks at the same log index, and so give them the same
+/// network number. This can happen after a restore.
 #[test]
 fn network_adopted_after_restore_gets_unique_number() {
     let mut cell = Cell::with_networks(1);

@@ -36,8 +36,8 @@ fn cell() -> Cell {
     cell
 }
 
-/// Returns a cell in which container 1 runs on `host` and its file server on host 1, with the
-/// container's epoch and the file server's ID.
+/// Returns a cell in which container 1 runs on `host` and the file server of its shared volume runs
+/// on host 1. Also returns the container's epoch and the file server's ID.
 fn with_client(host: u8) -> (Cell, Epoch, ContainerId) {
     let mut cell = cell();
     cell.create_spec(1, 100, mounting(&[(1, true)]));

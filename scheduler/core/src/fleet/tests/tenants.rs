@@ -200,7 +200,8 @@ fn image_quota_limits_count_and_total_size() {
     cell.apply(new_image(&["busybox:again"], 100)).unwrap();
     apply_as(&mut cell, OTHER_ENDPOINT, image(3, 100)).unwrap();
 
-    // A removed image counts until its last container is removed.
+    // A removed image counts against the endpoint's image quota until the last container created
+    // from it is removed.
     cell.create(1, 100, demand());
     let references = vec!["busybox:latest".to_owned(), "busybox:again".to_owned()];
     let removed = RemovedImage { id: IMAGE, references, whole: true, force: true };

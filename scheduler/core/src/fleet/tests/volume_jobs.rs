@@ -348,7 +348,7 @@ fn volume_move_updates_disk_demand_of_its_containers() {
     let events = cell.fleet.all_docker_events_after(before).unwrap().count();
     assert_eq!(events, 0, "moving a volume causes no Docker event");
 
-    // The move's clean-up job survives a snapshot round trip of the fleet.
+    // The job that deletes the moved volume's old files survives encoding and decoding the fleet.
     let mut cell = Cell { fleet: Fleet::decode(&cell.fleet.encode()).unwrap(), ..cell };
     apply_report(&mut cell, done_with_note(""), &[]).unwrap();
     let job = volume(&cell).job.clone().unwrap();
@@ -374,8 +374,8 @@ fn move_result_reports_leftover_files() {
 
     cell.apply(start(1, move_to(101))).unwrap();
     apply_report(&mut cell, done_with_note(""), &[]).unwrap();
-    // Only an operator may cancel the clean-up of the old files. The endpoint's cancellation, which
-    // may have been meant for the move, is ignored.
+    // Only an operator may cancel the deletion of a moved volume's old files. A cancellation by the
+    // tenant is ignored, because it may have been meant for the move itself.
     assert_eq!(apply_report(&mut cell, JobState::Cancelled, &[]), Ok(Change::Nothing));
     let cancel = report(&cell, JobState::Cancelled, &[]);
     cell.apply_as_system(cancel).unwrap();
@@ -404,12 +404,13 @@ fn removed_volume_record_remains_until_job_ends() {
     let gone = || CommandBody::VolumeGone { id: volume_id(1) };
     assert_eq!(cell.apply(gone()), Ok(Change::Nothing));
     apply_report(&mut cell, failed("it was cancelled"), &[]).unwrap();
-    // The volume was never used by a container, but the job may have left files to delete.
+    // No container ever used the volume, but its record stays until `VolumeGone`, because the
+    // cancelled job may have left files to delete.
     cell.apply(gone()).unwrap();
     assert_eq!(cell.fleet.volumes().count(), 0);
 
-    // If no host reaches the datastore, the job never ends. A second removal with `keep` drops the
-    // record.
+    // If no host reaches the datastore, the cancelled move job never ends and blocks the volume's
+    // removal. A second removal with `keep` drops the volume's record anyway.
     cell.create_volume(new_volume(1, 100)).unwrap();
     cell.apply(start(1, move_to(101))).unwrap();
     cell.apply(remove(false)).unwrap();
@@ -462,7 +463,7 @@ fn datastore_alarm_reports_overallocation_or_low_free_space() {
     assert_eq!(alarm(&cell).unwrap(), "10 GiB is allocated, above the limit of 5 GiB");
     report_space(&mut cell, 100, 7);
     assert_eq!(alarm(&cell).unwrap(), "7 % of its space is free");
-    // Maintenance does not raise an alarm.
+    // A datastore in maintenance raises no alarm.
     report_space(&mut cell, 100, 90);
     let maintenance = true;
     let set_maintenance =

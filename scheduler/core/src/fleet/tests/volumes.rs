@@ -90,7 +90,8 @@ fn volume_record_is_dropped_at_once_if_disk_is_unused_or_kept() {
         cell.create_volume(new_volume(n, 100)).unwrap();
         cell.create_spec(n, 100, mounting(&[(n, true)]));
     }
-    // An offline inspection of a container creates the disks of its volumes.
+    // Inspecting a container that has never started boots a VM, which creates the disks of the
+    // container's volumes.
     cell.apply(visit(2)).unwrap();
     let epoch = cell.run(3, 1);
     exit_and_remove(&mut cell, 3, epoch);
@@ -103,8 +104,8 @@ fn volume_record_is_dropped_at_once_if_disk_is_unused_or_kept() {
     }
     let left: Vec<_> = cell.fleet.volumes().map(|volume| (volume.id, volume.state)).collect();
     assert_eq!(left, [(volume_id(2), VolumeState::Removing)]);
-    // Removal with `keep` drops the record without waiting, because the disk may be permanently
-    // unreachable.
+    // Removal with `keep` drops the volume's record without waiting for a node to delete the disk,
+    // which may be permanently unreachable.
     cell.apply(remove(2, true)).unwrap();
     assert_eq!(charged(&cell), (Bytes::ZERO, Bytes::ZERO));
 }
@@ -455,8 +456,9 @@ fn full_or_maintenance_datastore_refuses_new_disks() {
     };
     cell.host(1, full(storing(1, &[100, 101])));
     assert_eq!(cell.create_volume(new_volume(3, 100)), refused);
-    // The first release checked only allocated sums, not reported free space. Its logs must always
-    // replay with the same result.
+    // At the first feature level, a physically full datastore still accepts new disks. The first
+    // release checked only the allocated space, and its logs must always replay with the same
+    // result.
     let mut cell = Cell::shared(1);
     cell.host(1, full(facts(1, "main", &[100])));
     cell.create(1, 100, demand());

@@ -66,16 +66,17 @@ impl Fleet {
         self.make_copies_live(at, id, sources)
     }
 
-    /// Converts a container's copied bind mounts to live mounts, which a file server serves, after
-    /// its delta disk was lost. No client is connected that could request new copies.
+    /// After a container's delta disk was lost, converts the bind mounts that were copied onto that
+    /// disk to live mounts, which a file server serves. No Docker client is connected that could
+    /// request new copies.
     pub(in crate::fleet) fn replace_lost_copies(&mut self, at: ApplyContext, id: ContainerId) {
         let copies = self.container(id).into_iter().flat_map(|vm| vm.spec.file_copies());
         // Skip the time zone file: it may never have been pushed, and the container falls back to
         // UTC without it.
         let copies = copies.filter(|copy| !copy.is_time_zone());
         let sources: Vec<String> = copies.map(|copy| copy.source).collect();
-        // If the conversion is refused, the start later fails with an error that names the missing
-        // copy.
+        // Ignore a failure to convert the copied bind mounts to live mounts. The container's start
+        // then fails with an error that names the missing copy.
         let _ = self.make_copies_live(at, id, &sources);
     }
 

@@ -70,14 +70,16 @@ impl Fleet {
         };
         let snapshots = report.snapshots.map_or_else(|| volume.snapshots.clone(), valid_snapshots);
         let reported = match (&job.work, report.state) {
-            // An endpoint's cancellation is meant for the move, not for its clean-up. Cancelling
-            // the clean-up would leave files behind that are not charged.
+            // Ignore a tenant's cancellation while a volume move is deleting the leftover copy. The
+            // tenant meant to cancel the move itself, and stopping the deletion would leave files
+            // that no quota counts.
             (VolumeWork::Clear { .. }, JobState::Cancelled)
                 if at.endpoint != EndpointId::SYSTEM =>
             {
                 return Ok(Change::Nothing);
             }
-            // A cancelled clean-up ends immediately, without confirmation from the worker.
+            // If an operator cancels the deletion of a moved volume's leftover copy, the job ends
+            // immediately, without confirmation from the host that runs it.
             (VolumeWork::Clear { datastore, end: _ }, JobState::Cancelled) => {
                 let name = self.datastore(*datastore).map_or("", |found| found.name.as_str());
                 JobState::Failed { why: format!("its old files stay on {name}") }
@@ -117,17 +119,17 @@ impl Fleet {
         }
     }
 
-    /// After a volume has moved to another datastore, updates the disk demands of its users and
-    /// notifies their nodes.
+    /// After a volume has moved to another datastore, updates the disk demands of the container VMs
+    /// that mount it, and notifies their nodes.
     pub(in crate::fleet) fn update_users_after_move(&mut self, at: ApplyContext, id: VolumeId) {
         let users: Vec<ContainerId> = self.direct_users(id).map(|vm| vm.id).collect();
         for user in users {
             let Some(vm) = self.container(user) else { continue };
             let before = hash::container_creation(vm);
             let mut spec = ContainerSpec::clone(&vm.spec);
-            // The demand's disks are in the order in which `add_volume_demand` added them. Names
-            // cannot be matched: a volume that a restored cell adopted may have a different name in
-            // the demand.
+            // Match the demand's disks to the volumes by position, since `add_volume_demand` added
+            // them in this order. Matching by name would fail for a volume that was renamed when a
+            // restored cell adopted it.
             let places = spec.mounted().into_keys().filter_map(|id| self.volume(id)?.datastore());
             for (disk, place) in spec.demand.disks.iter_mut().zip(places) {
                 disk.datastore = Some(place);
@@ -135,7 +137,8 @@ impl Fleet {
             self.hash.take(before);
             self.change_container(at, user, |vm| {
                 vm.spec = Arc::new(spec);
-                // The recorded placement refusal applied to the volume's old datastore.
+                // Clear the VM's recorded placement refusal, which was based on the volume's old
+                // datastore, so that placement is tried again.
                 if let VmState::Pending { refused } | VmState::Waiting { refused, .. } =
                     &mut vm.state
                 {
@@ -230,8 +233,9 @@ impl Fleet {
         }
     }
 
-    /// The backups of a volume share chunks, so deleting a backup needs exclusive access to their
-    /// folder. Checks for conflicts with the jobs of all the endpoint's volumes.
+    /// Rejects a job that conflicts with a job on any of the endpoint's volumes over the same
+    /// backup folder. The backups of a volume share chunks, so deleting a backup needs exclusive
+    /// access to that folder.
     fn check_folder(&self, volume: &Volume, work: &VolumeWork) -> Result<(), Rejection> {
         let deletes = |work: &VolumeWork| matches!(work, VolumeWork::DropBackup { .. });
         let others = self.busy_volumes().filter(|other| other.endpoint() == volume.endpoint());
@@ -246,8 +250,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// Rejects changes to a disk that is attached read-only. A writer is always the only holder, so
-    /// checking the first holder is enough.
+    /// Rejects changes to a volume's disk while a container VM has it attached read-only. A VM that
+    /// writes the disk is always the only VM attached, so checking the first attached VM is enough.
     fn check_writable(&self, volume: &Volume) -> Result<(), Rejection> {
         match self.volume_holders(volume.id).next() {
             Some((reader, false)) => {
@@ -318,8 +322,8 @@ fn next_job(job: VolumeJob, place: DatastoreId, reported: JobState) -> VolumeJob
             (VolumeWork::Clear { datastore, end }, INITIAL_JOB_STATE)
         }
         (cleared, VolumeWork::Clear { datastore, end }) => {
-            // The user requested a move, so report the finished clean-up job as the result of that
-            // move.
+            // The deletion of the leftover copy has ended. The user requested only the volume move,
+            // so show the job as that move again, with the move's result.
             let to = if matches!(end, JobState::Done { .. }) { place } else { datastore };
             (VolumeWork::Move { to }, truncate_message(append_cleanup_error(end, cleared)))
         }
@@ -338,7 +342,8 @@ fn advance_progress(state: JobState, permille: u16) -> JobState {
     }
 }
 
-/// Returns a move's result, with the error of a failed clean-up appended.
+/// Returns the result of a volume move (`end`). If the later deletion of the leftover copy
+/// (`cleared`) failed, appends that error.
 fn append_cleanup_error(end: JobState, cleared: JobState) -> JobState {
     let JobState::Failed { why: cleanup_error } = cleared else { return end };
     let join = |text: String| {

@@ -43,8 +43,8 @@ use std::sync::Arc;
 
 /// Maximum length of a folder name or label, in bytes.
 const COMPONENT_LEN_MAX: usize = 64;
-/// Upper bound on an adopted volume's epoch, higher than any epoch that a cell assigns. See
-/// `Incarnation::epoch_after`.
+/// Upper bound on the epoch of a volume that is adopted from an existing disk. It is higher than
+/// any epoch that a cell assigns; see `Incarnation::epoch_after`.
 const EPOCH_MAX: Epoch = Epoch(u64::MAX / 2);
 
 impl Fleet {
@@ -115,9 +115,10 @@ impl Fleet {
                 VolumeState::Ready
             }
         };
-        // An adopted volume may still have a record in another cell, whose epochs count up from
-        // that cell's creation time. Use at least the current time in milliseconds as the epoch,
-        // which exceeds that cell's next epoch.
+        // A volume adopted from an existing disk may still have a record in another cell, whose
+        // epochs count up from that cell's creation time in milliseconds. Raise the volume's epoch
+        // to at least the current time in milliseconds, so that it exceeds the next epoch that the
+        // other cell would assign.
         let epoch = new.epoch.map_or(Epoch(0), |found| found.max(Epoch(at.time.0)));
         let volume = Volume {
             id: new.id,
@@ -145,14 +146,14 @@ impl Fleet {
         if volume.state == VolumeState::Removing && !keep {
             return Ok(Change::Nothing);
         }
-        // With `keep`, the file server also blocks the removal, because the disk must be closed
-        // first.
+        // If the disk is to be kept (`keep`), the volume's file server also blocks the removal,
+        // because that server must close the disk first.
         if let Some(user) = self.volume_users(id).next().or(self.file_server(id).filter(|_| keep)) {
             let what = format!("volume {}", volume.name);
             return Err(Rejection::InUse { what, by: format!("container VM {}", user.name) });
         }
-        // A cancelled job does not block the removal: it may be waiting for a permanently lost
-        // datastore.
+        // A cancelled job that has not ended yet does not block the volume's removal, because the
+        // job may be stuck on a permanently lost datastore.
         if keep && !volume.job.as_ref().is_some_and(|job| job.state == JobState::Cancelled) {
             check_idle(volume)?;
         }
@@ -193,7 +194,8 @@ impl Fleet {
         let additional = with_snapshots(size - before, volume.snapshots.len());
         self.check_volume_space(volume.endpoint(), &volume.store, datastore, additional)?;
         self.change_volume(at, id, |volume| volume.size = size);
-        // Notify the hosts of running users, so that they see the new size immediately.
+        // Send new assignments to the hosts of the running VMs that mount the volume, so that those
+        // VMs see the new size immediately.
         let placements = self.direct_users(id).filter_map(|vm| vm.state.charged());
         let hosts: Vec<HostId> = placements.map(|(host, _)| host).collect();
         hosts.into_iter().for_each(|host| self.mark_host(host, at.index));
@@ -250,8 +252,9 @@ impl Fleet {
             self.emit_volume_event(at, &volume, DockerAction::Removed);
         }
         self.remove_file_server(at, id);
-        // Runs that are missing from a restored backup also used epochs. Raise the volume's epoch
-        // above those epochs, so that the deletion also covers the data that these runs wrote.
+        // After a restore, the disk may carry a higher epoch than the record, from runs that the
+        // backup does not contain. Raise the volume's epoch above all epochs from before the
+        // restore, so that the deletion also applies to the data that those runs wrote.
         let min_epoch = self.incarnation.first_epoch();
         let untouched = self.is_unused(&volume);
         if keep || untouched || volume.datastore().is_none() {
@@ -318,7 +321,8 @@ impl Fleet {
             }
             VolumePlace::Nfs { .. } => "",
         };
-        // Below `FeatureLevel::TENANTS`, `*` is an ordinary class name instead of a wildcard.
+        // Below `FeatureLevel::TENANTS`, `*` in a volume store is an ordinary datastore class name
+        // instead of a wildcard for any class.
         let is_wildcard = |store: &VolumeStore| matches!(&store.place, StorePlace::Class { class: own, .. } if own != class);
         let store = self.volume_store(endpoint, &new.store);
         let store =

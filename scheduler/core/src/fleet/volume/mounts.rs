@@ -64,8 +64,8 @@ impl Fleet {
         }
         let Some(attachments) = all else { return spec };
         let mut own = self.with_networks(&attachments);
-        // A stopped VM that is booted for an offline inspection also joins its networks, so omit
-        // NICs whose address another container VM holds or requests.
+        // A stopped container's VM joins its networks even when it is booted only to inspect its
+        // files. In that case, omit NICs whose address another container VM holds or requests.
         own.nics.retain(|nic| vm.state.holds_volumes() || !self.is_contested(vm.id, nic));
         let network = NetworkMode::Attached(Box::new(own));
         Arc::new(ContainerSpec { network, ..ContainerSpec::clone(&spec) })
@@ -158,8 +158,8 @@ impl Fleet {
 }
 
 impl Fleet {
-    /// Advances the epoch of each disk that a VM with this spec is about to write or create.
-    /// Returns whether any epoch changed.
+    /// Advances the fencing epoch of each volume whose disk a VM with this spec is about to write
+    /// or create. Returns whether any epoch changed.
     pub(in crate::fleet) fn open_volumes(
         &mut self,
         at: ApplyContext,
@@ -202,8 +202,9 @@ impl Fleet {
         }
     }
 
-    /// Recovers volume records from a run that a node reports to a restored cell. `runs` means that
-    /// the container's process has started, so the disks exist.
+    /// Recreates or updates volume records from the spec of a run that a node reports after a
+    /// restore of the cell. `runs` means that the container's process has started, which proves
+    /// that the volumes' disks exist.
     pub(in crate::fleet) fn recover_volumes(
         &mut self,
         at: ApplyContext,
@@ -211,8 +212,8 @@ impl Fleet {
         runs: bool,
     ) {
         for mount in spec.mounts() {
-            // Skip mounts through a file server: a client's spec does not contain the disk's
-            // location.
+            // Skip volumes that are mounted through a file server, because the mounting container's
+            // spec does not contain the disk's location.
             if let Mount::Volume(VolumeMount { found: Some(found), link, .. }) = mount
                 && !link.is_some_and(|link| link.is_client())
             {
@@ -228,11 +229,11 @@ impl Fleet {
         if !self.is_valid_reported_volume(&found) {
             return;
         }
-        // Clamp the reported epoch: earlier incarnations never assigned an epoch above the first
-        // epoch of this incarnation.
+        // Cap the volume's reported epoch at the first epoch of the restored cell. No epoch
+        // assigned before the restore can be higher.
         let epoch = found.epoch.min(self.incarnation.first_epoch());
-        // The backup shows the volume as being removed, but it was later kept and adopted. The disk
-        // is in use and must not be deleted.
+        // The backup shows the volume as being removed, but after the backup its disk was kept and
+        // adopted again. Drop the old record without deleting the disk, which is in use.
         if self.volume(found.id).is_some_and(|volume| volume.state == VolumeState::Removing) {
             self.begin_volume_removal(at, found.id, true);
         }
@@ -284,8 +285,8 @@ fn without_volatile_fields(volume: &Volume) -> Volume {
     stripped
 }
 
-/// Returns a shared volume as the clients of its file server see it. The result does not change
-/// while the volume is mounted.
+/// Returns the description of a shared volume for the containers that mount it through its file
+/// server. The result does not change while the volume is mounted.
 fn as_exported(mut volume: Volume) -> Volume {
     volume.meta.labels.clear();
     let (place, state) = (client_place(), VolumeState::Ready);

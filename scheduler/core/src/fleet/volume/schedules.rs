@@ -90,7 +90,8 @@ fn check_schedule(schedule: &VolumeSchedule) -> Result<(), Rejection> {
             check_path_component("backup store", store)?;
             BACKUPS_MAX
         }
-        // Leave one slot free: a new snapshot is taken before the oldest is deleted.
+        // Retain at most one fewer than a volume's maximum number of snapshots, because the
+        // schedule takes a new snapshot before it deletes the oldest.
         None => SNAPSHOTS_MAX as u16 - 1,
     };
     if !(1..=keep_max).contains(keep) {

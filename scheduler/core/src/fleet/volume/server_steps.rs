@@ -12,8 +12,9 @@ pub enum FileServerStep {
 }
 
 impl Fleet {
-    /// Returns `None` if the file server's state matches its clients' needs, or a transition is
-    /// already in progress.
+    /// Returns whether to start, stop or remove the volume's file server. Returns `None` if the
+    /// server's state already suits the containers that mount the volume, or if it is already being
+    /// stopped or removed.
     pub fn file_server_step(&self, volume: VolumeId, now: Timestamp) -> Option<FileServerStep> {
         let is_needed = self.needs_file_server(volume);
         let Some(server) = self.file_server(volume) else {
@@ -31,7 +32,8 @@ impl Fleet {
                 (!is_needed && !server.is_in_use(now)).then_some(FileServerStep::Stop)
             }
             VmState::Created | VmState::Exited { .. } if !is_needed => Some(FileServerStep::Remove),
-            // A restart policy or HA may be about to start the file server.
+            // Start the stopped file server, unless its restart policy or a failover is about to
+            // start it.
             VmState::Created | VmState::Exited { .. } => (!server.is_restarting()
                 && !self.is_recovering(server.id))
             .then_some(FileServerStep::Start),

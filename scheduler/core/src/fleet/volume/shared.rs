@@ -78,7 +78,8 @@ impl Fleet {
         Ok(Change::VolumeChanged { volume: id })
     }
 
-    /// Sets the volume's `shared` option and converts its users to clients of its file server.
+    /// Sets the volume's `shared` option, and changes the containers that mount the volume directly
+    /// to mount it through its file server.
     fn make_shared(&mut self, at: ApplyContext, id: VolumeId) -> Result<(), Rejection> {
         self.change_volume(at, id, |volume| {
             volume.options.retain(|name, _| !name.eq_ignore_ascii_case(SHARED_OPTION));
@@ -88,7 +89,8 @@ impl Fleet {
         for vm in users {
             let mut spec = ContainerSpec::clone(&vm.spec);
             self.link_shared_volumes(at, vm.endpoint(), &mut spec)?;
-            // The demand's disks are in the order of the mounted volumes.
+            // Remove shared volumes from the demand's disks. The disks are matched by position,
+            // because they are in the same order as the mounted volumes.
             let disks = vm.spec.mounted().into_keys().filter_map(|id| self.volume(id));
             let mut disks = disks.filter(|volume| volume.datastore().is_some());
             spec.demand.disks.retain(|_| disks.next().is_none_or(|volume| !volume.is_shared()));
@@ -97,9 +99,9 @@ impl Fleet {
         Ok(())
     }
 
-    /// Adopts the storage NICs of a run that a host reports to a restored cell. Since the backup,
-    /// the volume may have become shared, and the address of a removed container VM may have been
-    /// reused.
+    /// Restores the NICs for shared volumes from the spec of a run that a host reports after a
+    /// restore of the cell. Since the backup, a volume may have become shared, and a removed
+    /// container VM's address on the volume's storage network may have been reused.
     pub(in crate::fleet) fn recover_storage_nics(
         &mut self,
         at: ApplyContext,
@@ -119,8 +121,9 @@ impl Fleet {
         }
         for (volume, link) in storage_links(&reported.volumes) {
             if self.volume(volume).is_some_and(|it| it.datastore().is_some() && !it.is_shared()) {
-                // Ignore a failure: a container without a free NIC slot keeps its direct mount, and
-                // the disk's lock keeps it from opening the disk.
+                // Ignore a failure to make the volume shared. A container without a free slot for a
+                // storage NIC keeps its direct mount, and the disk's lock then prevents that
+                // container from opening the disk.
                 let _ = self.make_shared(at, volume);
             }
             let lease = AddressLease::Address(link.address);
@@ -133,8 +136,8 @@ impl Fleet {
         }
     }
 
-    /// Frees a container VM's address on the volume's storage network. A client gets another
-    /// address, and a file server is removed.
+    /// Frees a container VM's address on the volume's storage network. A container that mounts the
+    /// volume gets another address; a file server VM is removed instead.
     fn release_storage_address(&mut self, at: ApplyContext, id: ContainerId, volume: VolumeId) {
         let own = self.container(id).and_then(|vm| storage_links(&vm.spec.volumes).remove(&volume));
         let Some(own) = own else { return };
@@ -225,8 +228,8 @@ impl Fleet {
         }
         let network = Network {
             id,
-            // The spaces prevent a name conflict, because user-defined network names cannot contain
-            // spaces.
+            // The spaces in this name prevent a conflict with user-defined networks, whose names
+            // cannot contain spaces.
             name: format!("storage network of {volume}"),
             subnet: shared_volume::SUBNET,
             gateway: shared_volume::GATEWAY,
@@ -292,8 +295,9 @@ impl Fleet {
     fn create_file_server(&mut self, at: ApplyContext, id: VolumeId) -> Answer {
         let volume = self.volume(id).filter(|volume| volume.is_shared());
         let volume = volume.ok_or(Rejection::NoSuchVolume(id))?;
-        // Put the delta disk on the volume's datastore if that is shared: NFS clients can reclaim
-        // their locks after a failover only if the delta disk survives.
+        // Put the file server's delta disk on the volume's datastore if several hosts reach that
+        // datastore. The delta disk stores the list of NFS clients, which can reclaim their locks
+        // after a failover only if that list survives.
         let datastore = volume.datastore().and_then(|id| self.datastore(id));
         let datastore = datastore.filter(|it| it.hosts.len() > 1).map(|it| it.id);
         let demand = Demand { datastore, ..server_demand() };

@@ -103,7 +103,8 @@ fn balancing_by_usage_needs_measurements_and_spreads_sustained_load() {
 #[test]
 fn oscillating_load_does_not_cause_migration_thrashing() {
     for half_period in [20, 50, 130, 600, 1500] {
-        // The load alternates between the hosts, so no move helps for long.
+        // The high load alternates between the VMs of the two hosts, so no migration improves the
+        // balance for long.
         let mut world = World::new(2, &EVEN).automatic(BalancingGoal::Use);
         for turn in 0..7200 / half_period {
             let (hosts, busy) = (world.hosts(), 1 + (turn % 2) as u8);

@@ -64,7 +64,8 @@ impl FailoverCapacity {
         self.trackers.is_empty()
     }
 
-    /// Applies the reservations that were added, removed or changed since `older`.
+    /// Updates the failover capacity tracking with the reservations that were added, removed or
+    /// changed since the fleet `older`.
     pub fn follow_reservations(&mut self, fleet: &Fleet, older: &Fleet) {
         let cluster = |fleet: &Fleet, id| {
             let host =
@@ -81,7 +82,8 @@ impl FailoverCapacity {
         }
     }
 
-    /// Reloads a host and its container VMs from `fleet`.
+    /// Updates the failover capacity tracking with the current state of a host and its container
+    /// VMs in `fleet`.
     pub fn follow(&mut self, fleet: &Fleet, host: &Host) {
         if let Some(tracker) = self.trackers.get_mut(&host.cluster) {
             tracker.follow(fleet, host);
@@ -101,14 +103,16 @@ impl FailoverCapacity {
         }
     }
 
-    /// Counts a pending decision that is not in the fleet yet.
+    /// Counts a proposed, uncommitted placement on `host` against its cluster's failover capacity.
+    /// `ticket` identifies the placement for [`Self::give_back`].
     pub fn take(&mut self, fleet: &Fleet, host: &Host, ticket: u32, newcomer: &MemberSpec<'_>) {
         if let Some(tracker) = self.trackers.get_mut(&host.cluster) {
             tracker.take(fleet, host, MemberKey::Ticket(ticket), newcomer);
         }
     }
 
-    /// Stops counting a pending decision.
+    /// Releases the failover capacity that the proposed, uncommitted placement `ticket` was counted
+    /// against.
     pub fn give_back(&mut self, ticket: u32) {
         for tracker in self.trackers.values_mut() {
             tracker.leave(MemberKey::Ticket(ticket));
@@ -116,8 +120,9 @@ impl FailoverCapacity {
     }
 }
 
-/// Plans restarts for the loss of the given hosts. Returns `(member, source, target)` for each
-/// container VM and reservation on them, in plan order. Members that cannot move are omitted.
+/// Plans where the container VMs and reservations on the hosts `lost` would restart if those hosts
+/// failed. Returns `(VM or reservation, source host, target host)` for each, in the order of the
+/// plan. Omits those bound to their host.
 pub fn restart_plan(
     fleet: &Fleet,
     lost: &BTreeSet<HostId>,
@@ -133,11 +138,12 @@ pub fn restart_plan(
     planned
 }
 
-/// Target hosts from a cluster's restart plan, for the container VMs that await failover. Admission
-/// control has checked this plan, so the planner follows it. Empty if the cluster's policy has no
-/// plan.
+/// Returns the target host that the cluster's restart plan assigns to each container VM that awaits
+/// failover. Admission control has checked that this plan fits, so the planner follows it. Empty if
+/// the cluster's admission policy uses no restart plan.
 ///
-/// The plan is a first fit, so its remainder stays the same as the restarts are carried out.
+/// The plan is a first fit, so the targets of the remaining VMs stay the same as the restarts are
+/// carried out.
 pub fn restart_targets(fleet: &Fleet, cluster: &Cluster) -> BTreeMap<ContainerId, HostId> {
     if !matches!(
         cluster.policy.admission,
@@ -162,7 +168,8 @@ pub fn restart_targets(fleet: &Fleet, cluster: &Cluster) -> BTreeMap<ContainerId
     targets.collect()
 }
 
-/// The restart planner's compact ids for a container VM or reservation and its host.
+/// The numbers by which the restart planner identifies a container VM or reservation (`handle`) and
+/// its host (`slot`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct MemberSlots {
     handle: Handle,

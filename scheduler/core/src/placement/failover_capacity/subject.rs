@@ -14,7 +14,8 @@ use std::collections::BTreeMap;
 pub enum MemberKey {
     /// A container VM or reservation in the fleet.
     Placed(Victim),
-    /// A pending decision that is not in the fleet yet.
+    /// A proposed placement that is not committed to the fleet yet, identified by its number in the
+    /// placement index.
     Ticket(u32),
 }
 
@@ -24,15 +25,15 @@ pub struct MemberSpec<'a> {
     pub endpoint: EndpointId,
     pub demand: &'a Demand,
     pub labels: &'a BTreeMap<String, String>,
-    /// First eight bytes of the member's id. Selects the host at which the search for a restart
-    /// target starts.
+    /// First eight bytes of the VM's or reservation's id. Selects the host at which the search for
+    /// its failover target starts.
     pub seed: u64,
     pub charge: Resources,
     /// Datastore of the delta disk, if any.
     pub delta: Option<DatastoreId>,
     pub disks: Vec<DatastoreId>,
-    /// The member uses capacity but is never restarted, because it is pinned to its host, preempted
-    /// or being removed. See also `is_bound`.
+    /// Whether the VM or reservation uses capacity but never fails over, because it is pinned to
+    /// its host, preempted or being removed. See also `is_bound`.
     pub bound: bool,
 }
 
@@ -69,8 +70,8 @@ impl<'a> MemberSpec<'a> {
         }
     }
 
-    /// Whether no other host can restart the member, either because of `bound` or because it has a
-    /// host-local volume.
+    /// Whether the VM or reservation cannot restart on any other host, either because `bound` is
+    /// set or because it has a host-local volume.
     pub(super) fn is_bound(&self, fleet: &Fleet) -> bool {
         let volumes = self.demand.disks.iter().filter(|disk| disk.size == Bytes::ZERO);
         let is_local = |id| fleet.datastore(id).is_none_or(|datastore| datastore.hosts.len() < 2);
@@ -81,8 +82,8 @@ impl<'a> MemberSpec<'a> {
         CpuMemory { cpu: self.charge.cpu.0, memory: self.charge.memory.0 }
     }
 
-    /// Datastores that a host must reach to restart the member. Excludes the datastore of a
-    /// host-local delta disk, which is lost with its host and recreated empty.
+    /// Datastores that a host must reach to restart this VM after a failover. Excludes the
+    /// datastore of a host-local delta disk, which is lost with its host and recreated empty.
     pub(super) fn stores(&self, fleet: &Fleet) -> Vec<DatastoreId> {
         let shared = |id: &DatastoreId| {
             fleet.datastore(*id).is_some_and(|datastore| datastore.hosts.len() > 1)

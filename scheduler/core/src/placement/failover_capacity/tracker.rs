@@ -36,7 +36,8 @@ pub(super) struct ClusterTracker {
     slots: BTreeMap<HostId, Slot>,
     members: BTreeMap<MemberKey, TrackedMember>,
     on_host: BTreeMap<HostId, BTreeSet<MemberKey>>,
-    /// Capacity used on each host by members that cannot be restarted elsewhere.
+    /// Capacity used on each host by container VMs and reservations that cannot restart on another
+    /// host.
     bound: BTreeMap<HostId, CpuMemory>,
     classes: BTreeMap<RestartClass, u32>,
     scopes: BTreeMap<Scope, u32>,
@@ -45,7 +46,8 @@ pub(super) struct ClusterTracker {
     next: Handle,
 }
 
-/// A container VM, reservation or pending decision that the tracker counts.
+/// A container VM, reservation or proposed placement that counts against the cluster's failover
+/// capacity.
 #[derive(Clone, Copy, Debug)]
 enum TrackedMember {
     Movable(MemberSlots, CpuMemory),
@@ -143,8 +145,8 @@ impl ClusterTracker {
         }
     }
 
-    /// Reloads a host and its container VMs from `fleet`. Pending decisions and reservations are
-    /// left unchanged.
+    /// Reloads a host and its container VMs from `fleet`. The tracked reservations and proposed,
+    /// uncommitted placements on the host are left unchanged.
     pub fn follow(&mut self, fleet: &Fleet, host: &Host) {
         let mut here: BTreeMap<MemberKey, MemberSpec<'_>> = BTreeMap::new();
         for vm in fleet.placed_on(host.id) {
@@ -172,7 +174,8 @@ impl ClusterTracker {
         self.set_host(fleet, host);
     }
 
-    /// Whether the tracked state of a member matches its current host and spec.
+    /// Whether the host and requirements that the tracker has stored for a container VM still match
+    /// the VM's current host and spec.
     fn is_current(
         &self,
         fleet: &Fleet,
@@ -284,8 +287,9 @@ impl ClusterTracker {
         self.on_host.entry(host.id).or_default().insert(key);
     }
 
-    /// Removes a container VM, reservation or pending decision. If it is bound to its host, the
-    /// capacity is released only when that host is next reloaded.
+    /// Removes a container VM, reservation or proposed placement from the failover capacity
+    /// tracking. If it could not restart on another host, the restart planner sees the freed
+    /// capacity only after its host is next reloaded.
     pub fn leave(&mut self, key: MemberKey) {
         let Some(member) = self.members.remove(&key) else { return };
         let host = match member {
@@ -312,7 +316,8 @@ impl ClusterTracker {
         }
     }
 
-    /// Plans restarts for the loss of the given hosts, as `(member, source, target)`.
+    /// Plans where the VMs and reservations on the hosts `lost` would restart if those hosts
+    /// failed, as `(VM or reservation, source host, target host)`.
     pub fn restart_plan(&mut self, lost: &[HostId]) -> Vec<(MemberKey, HostId, Option<HostId>)> {
         let slots: Vec<Slot> = lost.iter().filter_map(|id| self.slots.get(id).copied()).collect();
         let plan = match &mut self.model {

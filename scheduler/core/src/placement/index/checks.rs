@@ -19,11 +19,13 @@ use std::ops::Range;
 /// search.
 const NARROW_MAX: usize = 32;
 
-/// One rule that counts placements, prepared for one request.
+/// A placement rule whose outcome depends on the number of other placements (such as `apart` or
+/// `spread`), prepared for checking hosts for one request.
 pub struct RuleCheck<'a> {
     pub rule_match: &'a RuleMatch,
     pub view: &'a CountsView,
-    /// Buckets of the rule's scope. `None` if each host is its own bucket.
+    /// The clusters or fault domains in which the rule counts placements. `None` if the rule counts
+    /// per host.
     axis: Option<&'a Axis>,
     /// No host has a fault domain at the rule's level.
     nowhere: bool,
@@ -34,7 +36,8 @@ pub struct RuleCheck<'a> {
 /// Checks that need more than the host's row in the index: several disks, datastore rules and
 /// restart plans.
 pub trait FinalCheck {
-    /// Returns the additional penalty for the host, or `None` if the host is refused.
+    /// Returns the additional score penalty for the host at `leaf` of the score tree, or `None` if
+    /// the host is refused.
     fn check(&mut self, leaf: usize) -> Option<u32>;
 
     /// Whether the check always passes with no penalty.
@@ -60,15 +63,16 @@ impl FinalCheck for NoFinalCheck {
 pub struct HostChecks<'a, L> {
     pub dense: &'a Dense,
     pub rules: Vec<RuleCheck<'a>>,
-    /// Per cluster, the largest hypervisor memory overhead that the quota and the failover capacity
-    /// allow. `None` refuses the whole cluster. Empty if no limit applies.
+    /// Per cluster, the largest per-VM hypervisor memory overhead that a host may have for the
+    /// request to still fit the quota and leave the failover capacity free. `None` refuses the
+    /// whole cluster. Empty if no limit applies.
     pub clusters: Vec<Option<Bytes>>,
     pub last: L,
 }
 
 impl<'a> RuleCheck<'a> {
-    /// `least` is the lowest number of selected placements in any eligible bucket. Only `Spread`
-    /// rules use it.
+    /// Prepares a rule for checking hosts. `least` is the lowest number of placements that the rule
+    /// selects in any eligible host, fault domain or cluster. Only `Spread` rules use it.
     pub fn of(
         rule_match: &'a RuleMatch,
         view: &'a CountsView,
@@ -84,7 +88,8 @@ impl<'a> RuleCheck<'a> {
         RuleCheck { rule_match, view, axis, nowhere, required, least }
     }
 
-    /// Number of rule violations that a placement in bucket `number` would cause.
+    /// Number of rule violations that a placement would cause in the cluster or fault domain with
+    /// this `number` in `axis`.
     fn breaks_in(&self, axis: &Axis, number: u32) -> u32 {
         if number == NONE {
             return breaks(
@@ -167,8 +172,8 @@ impl<'a> RuleCheck<'a> {
         }
     }
 
-    /// The only leaf ranges that can satisfy a required affinity rule. `None` if the rule does not
-    /// narrow the search to a few ranges.
+    /// Returns the ranges of score tree leaves outside which no host can satisfy this required
+    /// affinity rule. Returns `None` if the rule does not narrow the search to a few ranges.
     fn narrows(&self, dense: &Dense) -> Option<Vec<Range<usize>>> {
         if !self.required || !self.rule_match.subject || self.nowhere {
             return None;
@@ -215,8 +220,8 @@ impl<L: FinalCheck> HostChecks<'_, L> {
         self.rules.is_empty() && self.clusters.is_empty() && self.last.is_noop()
     }
 
-    /// The shortest list of leaf ranges to which a rule restricts the search. `None` means all
-    /// leaves.
+    /// Returns the ranges of score tree leaves to search, from the affinity rule that allows the
+    /// fewest ranges. `None` means that all hosts must be searched.
     pub fn narrowest(&self) -> Option<Vec<Range<usize>>> {
         self.rules.iter().filter_map(|rule| rule.narrows(self.dense)).min_by_key(Vec::len)
     }

@@ -16,13 +16,14 @@ use crate::fleet::rules::MatchedRules;
 use crate::placement::PlacementQuery;
 use std::collections::BTreeMap;
 
-/// Number of leaves that are prefetched and refreshed together.
+/// Number of hosts whose rows are prefetched together before their scores are recomputed.
 const BATCH_LEN: usize = 32;
 
-/// Maximum number of cached shape classes.
+/// Maximum number of request shapes (sets of equivalent requests) for which host scores are cached.
 const CLASSES_MAX: usize = 256;
 
-/// The score keys of all hosts for one request shape.
+/// The cached scores of all hosts for one request shape, meaning a set of requests for which every
+/// host scores the same.
 #[derive(Clone, Debug)]
 pub struct ShapeClass {
     pub shape: RequestShape,
@@ -35,7 +36,8 @@ pub struct ShapeClass {
     /// host rules.
     pub demanded: Vec<bool>,
     host_penalties: Vec<u32>,
-    /// Per datastore, the flags from [`RequestShape::mask`].
+    /// Per datastore, whether it can take the request's new disk, holds its image, or holds its
+    /// delta disk. See [`RequestShape::mask`].
     pub masks: Vec<u8>,
     store_penalties: Vec<u32>,
     pub tree: MinTree,
@@ -59,13 +61,15 @@ impl ShapeClass {
         }
     }
 
-    /// Catches up with the journals of hosts and datastores.
+    /// Recomputes the scores of the hosts and datastores that changed since the last refresh, as
+    /// listed in their change journals.
     pub fn refresh(&mut self, fleet: &Fleet, dense: &Dense, hosts: &Journal, stores: &Journal) {
         let now = Some((hosts.end(), stores.end()));
         if self.at == now {
             return;
         }
-        // If more than a quarter of the leaves changed, a full rebuild is cheaper.
+        // If more than a quarter of the hosts changed, recomputing all scores is cheaper than
+        // updating them one by one.
         let at = self.at.filter(|(host, _)| hosts.end() - host <= dense.rows.len() / 4 + 64);
         let changed = at.and_then(|(host, store)| Some((hosts.since(host)?, stores.since(store)?)));
         let Some((changed_hosts, changed_stores)) = changed else {
@@ -76,7 +80,7 @@ impl ShapeClass {
         for store in changed_stores {
             self.refresh_store(fleet, dense, store);
         }
-        // Prefetch a batch of leaves, so that their cache misses overlap.
+        // Prefetch the rows of a batch of changed hosts, so that their cache misses overlap.
         let mut batch = [0; BATCH_LEN];
         let mut changed_hosts = changed_hosts.peekable();
         while changed_hosts.peek().is_some() {
@@ -211,7 +215,8 @@ impl ShapeClasses {
         &mut self.all[number]
     }
 
-    /// Forces every cached class to recompute all host scores on its next refresh.
+    /// Makes the cached scores of every request shape be recomputed for all hosts on their next
+    /// refresh.
     pub fn rebuild_all(&mut self) {
         for class in &mut self.all {
             class.at = None;

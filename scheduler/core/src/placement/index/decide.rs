@@ -31,8 +31,8 @@ impl PlacementIndex {
         self.place(query, &matched, leaf, class)
     }
 
-    /// Like `decide`, but a container VM that fails over stays in its cluster if the cluster has
-    /// free capacity.
+    /// Like `decide`, but a container VM that fails over stays in the cluster of its failed host if
+    /// that cluster has free capacity.
     pub fn decide_at_home(&mut self, query: &PlacementQuery<'_>) -> Option<Placement> {
         let may_leave = query.demand.cluster.is_none() && self.fleet.clusters().len() > 1;
         let Some(home) = query.lost_in.filter(|_| may_leave) else { return self.decide(query) };
@@ -96,7 +96,8 @@ impl PlacementIndex {
         Some(self.dense.stores[store].id)
     }
 
-    /// Returns the leaf of the best host, and the shape class if the search used one.
+    /// Returns the best host's leaf in the score tree. If the search used cached host scores, also
+    /// returns the position of their `ShapeClass` in the cache.
     fn best(
         &mut self,
         query: &PlacementQuery<'_>,
@@ -215,9 +216,10 @@ impl PlacementIndex {
         (leaves.len() <= FEW).then(|| leaves.iter().map(|leaf| *leaf as usize).collect())
     }
 
-    /// Returns the leaf indexes of the hosts in the endpoint's clusters, if checking them
-    /// individually is cheaper than using a cached `ShapeClass`. With many different sets of
-    /// clusters, each class would be evicted before its next use.
+    /// Returns the score tree leaves of the hosts in the endpoint's allowed clusters, if checking
+    /// those hosts individually is cheaper than caching their scores in a `ShapeClass`. Each set of
+    /// clusters needs its own cache entry, so with many different sets each entry would be evicted
+    /// before its next use.
     fn scope_leaves(
         &self,
         query: &PlacementQuery<'_>,
@@ -241,7 +243,8 @@ impl PlacementIndex {
         }
     }
 
-    /// Prepares the rules that count placements for checks against hosts.
+    /// Builds a `RuleCheck` for each matched rule that counts other placements per host, fault
+    /// domain or cluster.
     fn rules<'a>(
         &'a self,
         query: &PlacementQuery<'_>,
@@ -264,8 +267,9 @@ impl PlacementIndex {
             .collect()
     }
 
-    /// For a `Spread` rule, the lowest number of selected placements in any bucket that could take
-    /// the request. Equals `Fleet::least` with every pending decision applied.
+    /// For a `Spread` rule, returns the lowest number of placements that the rule selects in any
+    /// host, fault domain or cluster that could take the request. Equals `Fleet::least` on a fleet
+    /// with every proposed, uncommitted placement applied.
     fn least(
         &self,
         query: &PlacementQuery<'_>,
@@ -410,7 +414,8 @@ fn least_of(counts: impl Iterator<Item = u32>) -> Option<u32> {
     least
 }
 
-/// The final checks: assigning datastores and consulting restart plans.
+/// The last checks on a candidate host: whether the request's disks fit its datastores, and whether
+/// the cluster keeps its failover capacity.
 struct FinalChecks<'a> {
     projected: &'a Fleet,
     dense: &'a Dense,

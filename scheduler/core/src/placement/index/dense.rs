@@ -29,17 +29,17 @@ pub struct HotRow {
     /// Sum of the memory reservations on this host.
     pub reserved: Bytes,
     pub placed: u32,
-    /// Number of the host's cluster.
+    /// Index of the host's cluster in `Dense::policies`.
     pub cluster: u32,
-    /// Number of the host's datastore if it reaches exactly one, and that datastore is not slow.
-    /// Otherwise `NONE`.
+    /// If the host reaches exactly one datastore and does not report it as slow, that datastore's
+    /// index in `Dense::stores`. Otherwise `NONE`.
     pub only_store: u32,
     /// Whether the host currently accepts placements.
     pub open: bool,
     /// Whether the host supports resource shares (relative weights of container VMs).
     pub shares: bool,
     /// Whether countable resources or NUMA nodes of the host are allocated, in the fleet or by
-    /// pending decisions.
+    /// proposed, uncommitted placements.
     pub has_devices: bool,
 }
 
@@ -47,7 +47,7 @@ pub struct HotRow {
 #[derive(Clone, Debug)]
 pub struct ColdRow {
     pub facts: Arc<HostFacts>,
-    /// Numbers of the datastores that the host reaches.
+    /// The indexes in `Dense::stores` of the datastores that the host reaches.
     pub stores: Box<[u32]>,
     /// The subset of `stores` that is too slow for the host to create new disks on.
     pub slow: Box<[u32]>,
@@ -56,12 +56,12 @@ pub struct ColdRow {
     pub reservable: Bytes,
     /// Allocation limit of each NUMA node.
     pub numa: Box<[Resources]>,
-    /// Ticket numbers of the pending decisions that allocate countable resources or NUMA nodes on
-    /// this host.
+    /// The proposed, uncommitted placements that allocate countable resources or NUMA nodes on this
+    /// host, by their numbers in `Tickets`.
     pub tickets: Vec<u32>,
 }
 
-/// The resources that pending decisions have allocated on one host.
+/// The resources that proposed, uncommitted placements hold on one host.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct PendingLoad {
     charge: Resources,
@@ -74,11 +74,11 @@ struct PendingLoad {
 pub struct DatastoreRow {
     pub id: DatastoreId,
     pub limit: Bytes,
-    /// Allocated space, including pending decisions.
+    /// Space allocated on the datastore, including the disks of proposed, uncommitted placements.
     pub charged: Bytes,
-    /// When the datastore's name, labels or size last changed.
+    /// Log index at which the datastore's name, labels or size last changed.
     modified: u64,
-    /// Space allocated by pending decisions.
+    /// Space that the disks of proposed, uncommitted placements hold on the datastore.
     pending: Bytes,
     /// Leaf indexes of the hosts that reach the datastore.
     pub leaves: Box<[u32]>,
@@ -104,7 +104,7 @@ pub struct PolicyRow {
     pub rank: StrategyRank,
     pub guide: Guide,
     pub admission: Admission,
-    /// Resources that pending decisions have allocated on the cluster's hosts.
+    /// Resources that proposed, uncommitted placements hold on the cluster's hosts.
     pub pending: Resources,
 }
 
@@ -113,13 +113,15 @@ pub struct Dense {
     pub layout: LeafLayout,
     /// Each host's frequently read fields, indexed by its leaf in the score tree.
     pub rows: Vec<HotRow>,
-    /// Each host's load from pending decisions, indexed by its leaf in the score tree.
+    /// Each host's load from proposed, uncommitted placements, indexed by the host's leaf in the
+    /// score tree.
     pending: Vec<PendingLoad>,
     /// Each host's rarely read fields, indexed by its leaf in the score tree. `None` for padding
     /// leaves.
     pub cold: Vec<Option<ColdRow>>,
     pub stores: Vec<DatastoreRow>,
-    /// Indexed by cluster number.
+    /// The placement policy of each cluster, indexed by the cluster's number in the placement
+    /// index.
     pub policies: Vec<PolicyRow>,
     /// The clusters from which `policies` was built.
     clusters: Vec<Cluster>,
@@ -167,16 +169,18 @@ impl Dense {
         self.clusters.iter().eq(fleet.clusters())
     }
 
-    /// Reloads all fields of a host whose leaf index is unchanged. The caller must add the
-    /// allocations of pending decisions with `read_load` and `read_devices`.
+    /// Reloads from the fleet all fields of a host that keeps its leaf in the score tree. The
+    /// caller must then add the allocations of uncommitted placements with `read_load` and
+    /// `read_devices`.
     pub fn read_whole_host(&mut self, fleet: &Fleet, host: &Host, leaf: usize) {
         let tickets = self.cold[leaf].take().map_or_else(Vec::new, |cold| cold.tickets);
         self.cold[leaf] = Some(ColdRow { tickets, ..self.cold_of(fleet, host) });
         self.rows[leaf] = self.row_of(fleet, host, leaf);
     }
 
-    /// Reloads the `open` flag of the hosts in clusters with dedicated failover hosts. The flag
-    /// changes when a host fails or returns. Returns the changed leaves.
+    /// Reloads whether each host accepts placements (`open`) in clusters with dedicated failover
+    /// hosts, where that changes when another host fails or returns. Returns the score tree leaves
+    /// of the changed hosts.
     pub fn refresh_open_flags(&mut self, fleet: &Fleet) -> Vec<usize> {
         let mut changed = Vec::new();
         for (leaf, id) in self.layout.occupied() {
@@ -247,7 +251,8 @@ impl Dense {
         }
     }
 
-    /// Sets a host's load to the fleet's value plus the allocations of pending decisions.
+    /// Sets a host's load to its load in the fleet plus the allocations of proposed, uncommitted
+    /// placements.
     pub fn read_load(&mut self, load: HostLoad, leaf: usize) {
         let (row, pending) = (&mut self.rows[leaf], &self.pending[leaf]);
         row.charged = load.charged + pending.charge;
@@ -280,7 +285,8 @@ impl Dense {
         store.modified = datastore.meta.modified;
     }
 
-    /// Adds the allocations of a new pending decision to the host, cluster and datastore rows.
+    /// Adds the allocations of a newly proposed, uncommitted placement to the host, cluster and
+    /// datastore rows.
     pub fn add_ticket(&mut self, number: u32, allocation: &TicketAllocation) {
         if let Some(row) = self.rows.get_mut(allocation.leaf) {
             row.charged = row.charged + allocation.charge;
@@ -308,8 +314,8 @@ impl Dense {
         }
     }
 
-    /// Removes the allocations of a pending decision. The caller must then reload the affected
-    /// rows.
+    /// Subtracts the allocations of a proposed placement from the totals of uncommitted placements.
+    /// The caller must then reload the affected host and datastore rows.
     pub fn remove_ticket(&mut self, allocation: &TicketAllocation) {
         if let Some(pending) = self.pending.get_mut(allocation.leaf) {
             pending.charge = pending.charge - allocation.charge;

@@ -13,8 +13,9 @@ use berth_model::cluster::Admission;
 use berth_model::{Bytes, Permille, Resources, Usage};
 
 impl PlacementIndex {
-    /// Returns, per cluster, the largest hypervisor memory overhead that the quota and the failover
-    /// capacity allow. Returns `None` if the quota refuses the request everywhere.
+    /// Returns, per cluster, the largest per-VM hypervisor memory overhead that a host may have for
+    /// the request to still fit the endpoint's quota and leave the failover capacity free. Returns
+    /// `None` if the request exceeds the quota on every host.
     pub(super) fn gates(&self, query: &PlacementQuery<'_>) -> Option<Vec<Option<Bytes>>> {
         let quota = self.quota_left(query)?;
         let pinned = query.cluster();
@@ -45,8 +46,9 @@ impl PlacementIndex {
         Some(self.dense.policies.iter().map(gate).collect())
     }
 
-    /// Returns the largest hypervisor memory overhead that the endpoint's quota allows, or `None`
-    /// if the request exceeds the quota even without overhead.
+    /// Returns the memory that the endpoint's quota would have left after the request, which is the
+    /// most that a host's hypervisor overhead may add. Returns `None` if the request exceeds the
+    /// quota even without overhead.
     fn quota_left(&self, query: &PlacementQuery<'_>) -> Option<Bytes> {
         const NO_LIMIT: Option<Bytes> = Some(Bytes(u64::MAX));
         if query.load == LoadBasis::Ever {

@@ -7,9 +7,9 @@
 #[derive(Clone, Debug, Default)]
 pub struct Journal {
     entries: Vec<u32>,
-    /// Position of the first entry.
+    /// The journal position of `entries[0]`, which equals the number of entries trimmed so far.
     base: usize,
-    /// Per row number, the position of its latest entry.
+    /// For each host or datastore row, the journal position of its latest change.
     latest: Vec<usize>,
 }
 
@@ -19,7 +19,7 @@ impl Journal {
         Journal { entries: Vec::new(), base: 0, latest: vec![0; size] }
     }
 
-    /// The position after the last entry.
+    /// The journal position at which the next change will be recorded.
     pub fn end(&self) -> usize {
         self.base + self.entries.len()
     }

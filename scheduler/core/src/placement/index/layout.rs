@@ -18,7 +18,7 @@ use std::ops::Range;
 
 /// Sentinel for a missing host or bucket.
 pub const NONE: u32 = u32::MAX;
-/// Marks a block whose leaves are in several buckets.
+/// Marks a block of score tree leaves whose hosts are in different clusters or fault domains.
 pub const MIXED: u32 = u32::MAX - 1;
 
 /// Maps hosts to the leaves of the score tree.
@@ -42,11 +42,12 @@ pub struct LeafLayout {
 #[derive(Clone, Debug, Default)]
 pub struct Axis {
     pub of_leaf: Vec<u32>,
-    /// Bucket number of each block, or `MIXED` if its leaves differ. Padding leaves are ignored.
+    /// For each block of `BLOCK` score tree leaves, the number of the cluster or fault domain that
+    /// all its hosts are in, or `MIXED` if they differ. Padding leaves are ignored.
     pub of_block: Vec<u32>,
     pub buckets: Vec<Bucket>,
-    /// Per bucket, the range from its first leaf to its last. The range may include leaves of other
-    /// buckets.
+    /// For each cluster or fault domain, the range of score tree leaves from its first host to its
+    /// last. The range may include hosts of other clusters or domains.
     pub hulls: Vec<Range<usize>>,
     numbers: BTreeMap<Bucket, u32>,
 }
@@ -130,7 +131,7 @@ impl LeafLayout {
         Some(self.leaves[at].1 as usize)
     }
 
-    /// The leaf of the host in this row of the fleet's host load table.
+    /// Returns the score tree leaf of the host that has this row in the fleet's host load table.
     pub fn leaf_of_row(&self, row: u32) -> Option<usize> {
         let leaf = self.leaf_of_row.get(row as usize).copied();
         leaf.filter(|leaf| *leaf != NONE).map(|leaf| leaf as usize)
@@ -145,7 +146,8 @@ impl LeafLayout {
         let mut from = 0;
         hosts.iter().map(move |host| {
             let rest = &self.leaves[from..];
-            // Galloping search: the next host is usually close.
+            // Use a galloping search, because the next host's id is usually close to the previous
+            // one in the sorted list.
             let mut step = 1;
             while rest.get(step).is_some_and(|(id, _)| id < host) {
                 step *= 2;

@@ -57,8 +57,8 @@ use views::CountsViews;
 #[derive(Debug)]
 pub struct PlacementIndex {
     fleet: Arc<Fleet>,
-    /// Hosts were added, removed or moved, or policies changed. The index is rebuilt before the
-    /// next decision.
+    /// Whether the index must be rebuilt before the next decision, because hosts were added,
+    /// removed or moved in the topology, or policies changed.
     stale: bool,
     /// The fleet's rules when they were last loaded.
     rules: Vec<Arc<Rule>>,
@@ -76,12 +76,13 @@ pub struct PlacementIndex {
     /// Cache of the last request's endpoint, labels and matched rules. Consecutive requests are
     /// usually alike.
     matched: (EndpointId, BTreeMap<String, String>, Arc<MatchedRules>),
-    /// The host of the last decision and its leaf index, cached for the `take` that usually
-    /// follows.
+    /// The host that the last placement decision chose, and its leaf in the score tree. Cached for
+    /// the call of `take` that usually follows.
     latest: (HostId, usize),
-    /// The fleet with every pending decision applied. Built lazily.
+    /// A copy of the fleet with every proposed, uncommitted placement applied. Built lazily.
     projected: Option<Arc<Fleet>>,
-    /// A pending decision has added load to a host since `projected` was built.
+    /// Whether a proposed, uncommitted placement has added load to a host since `projected` was
+    /// built, so that the host loads in `projected` are outdated.
     has_unprojected_load: bool,
 }
 

@@ -46,11 +46,11 @@ pub struct RequestShape {
     disks: Vec<DiskDemand>,
     image: Option<BTreeSet<DatastoreId>>,
     pub load: LoadBasis,
-    /// Matched host and datastore rules, both required and preferred. These do not depend on
-    /// counts.
+    /// The matched rules that select hosts or datastores, both required and preferred. Their
+    /// outcome does not depend on other placements.
     fixed: Vec<RuleMatch>,
-    /// The flags (`TAKES_DISK`, `HOLDS_IMAGE`, `HOLDS_DELTA`) that a host's datastores must provide
-    /// between them.
+    /// The flags (`TAKES_DISK`, `HOLDS_IMAGE`, `HOLDS_DELTA`) that the request needs. A host
+    /// qualifies only if each flag is set on at least one datastore that it reaches.
     needs: u8,
     preference: bool,
     /// Whether the request's disks must be assigned to datastores separately for each candidate
@@ -67,8 +67,8 @@ pub struct OneDisk<'a> {
 }
 
 impl RequestShape {
-    /// `needs_datastore` requests a datastore even for a delta disk of size zero, as a container
-    /// create does.
+    /// Extracts the properties of a request that determine host scores. `needs_datastore` requires
+    /// a datastore even for a delta disk of size zero, as creating a container does.
     pub fn of(
         query: &PlacementQuery<'_>,
         matched: &MatchedRules,
@@ -103,7 +103,8 @@ impl RequestShape {
         shape
     }
 
-    /// Whether a request is of this shape.
+    /// Whether a request has the same score-relevant properties as this shape, so that it can use
+    /// the same cached host scores.
     pub fn is_of(
         &self,
         query: &PlacementQuery<'_>,
@@ -200,8 +201,8 @@ impl RequestShape {
             | (u8::from(holds_delta) * HOLDS_DELTA)
     }
 
-    /// Adjusts a datastore's mask for one host, which creates no new disks on datastores that are
-    /// slow for it.
+    /// Adjusts a datastore's flags for one host: clears `TAKES_DISK` if the host reports the
+    /// datastore as slow, because the host then creates no new disks there.
     pub fn on_host(&self, host: &ColdRow, store: u32, mask: u8) -> u8 {
         let can_create = !host.slow.contains(&store)
             || self.one_disk().is_none_or(|disk| disk.size == Bytes::ZERO);
@@ -350,7 +351,8 @@ impl RequestShape {
     }
 }
 
-/// Returns the matched rules that do not depend on counts: host rules and datastore rules.
+/// Returns the matched rules whose outcome does not depend on other placements: rules that select
+/// hosts or datastores.
 fn fixed(matched: &MatchedRules) -> impl Iterator<Item = &RuleMatch> {
     matched.iter().filter(|rule_match| rule_match.subject && rule_match.scope().is_none())
 }

@@ -20,9 +20,11 @@ const NOW: u8 = 2;
 
 #[derive(Clone, Debug)]
 pub struct StoreKeys {
-    /// Per leaf, the flags `EVER` and `NOW`.
+    /// For each host, by its leaf in the score tree: whether the VM would fit if the host were
+    /// empty (`EVER`), and whether it fits now (`NOW`).
     hosts: Vec<u8>,
-    /// Per datastore, the numbers of hosts that reach it and have `EVER` and `NOW` set.
+    /// Per datastore, two counts of the hosts that reach it: hosts that could run the VM if they
+    /// were empty, and hosts that can run it now.
     counts: Vec<(u32, u32)>,
     tree: MinTree,
 }
@@ -102,8 +104,9 @@ impl StoreKeys {
     }
 }
 
-/// Computes a host's `EVER` and `NOW` flags. The host's score shows only that some datastore of the
-/// host accepts the disk, so `StoreKeys::key` checks each datastore separately.
+/// Computes whether the VM would fit on the host if it were empty (`EVER`), and whether it fits now
+/// (`NOW`). These flags show only that some datastore of the host accepts the disk, so
+/// `StoreKeys::key` checks each datastore separately.
 fn state_of(class: &ShapeClass, dense: &Dense, leaf: usize) -> u8 {
     if class.tree.key(leaf) == REFUSED {
         return 0;

@@ -17,14 +17,15 @@ use std::sync::Arc;
 const LEARN_AFTER: u64 = 256;
 
 impl PlacementIndex {
-    /// Loads a new fleet. Stops counting the pending decisions that were committed or dropped,
-    /// because the fleet reflects their outcome.
+    /// Updates the index to a newer fleet. Releases the capacity held by proposed placements that
+    /// have since been committed or dropped, because the new fleet reflects their outcome.
     pub fn sync(&mut self, fleet: &Arc<Fleet>) {
         let settled = self.tickets.take_settled();
         if Arc::ptr_eq(&self.fleet, fleet) && settled.is_empty() {
             return;
         }
-        // Allocation limits are computed differently at different feature levels.
+        // Rebuild the index if the feature level changed, because the allocation limits of hosts
+        // and datastores depend on it.
         self.stale |= fleet.feature_level() != self.fleet.feature_level();
         let diff = fleet.diff(&self.fleet);
         if !self.failover_capacity.is_empty() && !self.stale {
@@ -53,8 +54,8 @@ impl PlacementIndex {
         touched.leaves.extend(diff.loads.iter().filter_map(|load| layout.leaf_of_row(load.row)));
         touched.groups.extend(diff.groups);
         for (leaf, host) in leaves {
-            // Only set the flag here. `read_leaf` then reloads the host's countable resources and
-            // NUMA allocations together with its load, which has usually changed too.
+            // Only set `has_devices` here. `read_leaf` then reloads the host's countable resources
+            // and NUMA allocations together with its load, which has usually changed too.
             self.dense.rows[leaf].has_devices |= host.held != HostAllocations::default();
             touched.leaves.push(leaf);
         }
@@ -62,9 +63,9 @@ impl PlacementIndex {
         self.learn_if_due();
     }
 
-    /// Returns the changed leaves, or `None` if the index needs a full rebuild: hosts or datastores
-    /// were added or removed, a host moved or its placement-relevant facts changed, or policies
-    /// changed.
+    /// Returns the changed hosts with their score tree leaves, or `None` if the index needs a full
+    /// rebuild: hosts or datastores were added or removed, a host moved in the topology or its
+    /// placement-relevant facts changed, or policies changed.
     fn leaves_of<'a>(&self, diff: &Diff, fleet: &'a Fleet) -> Option<Vec<(usize, &'a Host)>> {
         if diff.topology && !self.dense.has_policies_of(fleet) {
             return None;
@@ -100,7 +101,8 @@ impl PlacementIndex {
             self.reset_matched_rules();
             self.regroup();
         } else {
-            // An endpoint's set of clusters may have changed.
+            // The rules are unchanged, but the cached matches also include the endpoint's allowed
+            // clusters, which may have changed.
             self.reset_matched_rules();
         }
         for (leaf, host) in leaves {
@@ -121,7 +123,8 @@ impl PlacementIndex {
         numbers.into_iter().for_each(|number| self.track_for_failover(number));
     }
 
-    /// Releases the allocations of a pending decision. The affected rows are reloaded afterwards.
+    /// Releases the capacity that a proposed, uncommitted placement holds in the index. Adds the
+    /// affected rows to `touched`, so that they are reloaded afterwards.
     pub(super) fn release_ticket(&mut self, ticket: u32, touched: &mut Touched) {
         let Some(allocation) = self.tickets.remove(ticket) else { return };
         self.failover_capacity.give_back(ticket);
@@ -211,8 +214,9 @@ impl PlacementIndex {
     }
 
     fn learning_is_due(&self) -> bool {
-        // Update a learned cost model more often: until its weights reflect the idle capacity, it
-        // keeps choosing empty hosts to save capacity for forecast workloads.
+        // Once a bin-packing cost model has been learned, update it more often. While its weights
+        // lag behind the unallocated capacity on occupied hosts, the model keeps choosing empty
+        // hosts, to save that capacity for VM sizes that it expects later.
         let part = if self.guides.has_learned() { 32 } else { 4 };
         self.arrivals >= LEARN_AFTER.max(self.placed_when_learned / part)
     }
@@ -232,8 +236,8 @@ impl PlacementIndex {
         }
     }
 
-    /// Returns the fleet with every pending decision applied, for queries that the index's rows
-    /// cannot answer.
+    /// Returns a copy of the fleet with every proposed, uncommitted placement applied, for queries
+    /// that the index's rows cannot answer.
     pub(crate) fn projected(&mut self) -> Arc<Fleet> {
         if std::mem::take(&mut self.has_unprojected_load) {
             self.projected = None;
@@ -241,8 +245,9 @@ impl PlacementIndex {
         self.projected_disks_and_groups()
     }
 
-    /// Like `projected`, but host loads and endpoint usage may be outdated, so it is rebuilt less
-    /// often.
+    /// Like `projected`, but only the disk allocations and rule counts are guaranteed to include
+    /// every uncommitted placement. Host loads and endpoint usage may be outdated, so the copy is
+    /// rebuilt less often.
     pub(super) fn projected_disks_and_groups(&mut self) -> Arc<Fleet> {
         if self.tickets.is_empty() {
             return Arc::clone(&self.fleet);
@@ -294,7 +299,8 @@ fn datastore_names(facts: &HostFacts) -> impl Iterator<Item = (&DatastoreId, &St
     facts.datastores.iter().map(|(id, facts)| (id, &facts.name))
 }
 
-/// Rows and rule groups that must be reloaded.
+/// The host rows, datastore rows and rule counts of the placement index that must be reloaded from
+/// the fleet.
 #[derive(Debug, Default)]
 pub struct Touched {
     pub leaves: Vec<usize>,

@@ -11,8 +11,8 @@ use berth_model::placement::reservation::{Placement, Victim};
 use berth_model::{Bytes, DatastoreId, HostId, NumaNodes, ReservationId, Resources, Scope, Usage};
 
 impl PlacementIndex {
-    /// Counts a placement decision as pending, until the returned ticket is passed to `settle` and
-    /// the next fleet is loaded.
+    /// Holds capacity in the index for a proposed placement that is not committed yet. The capacity
+    /// stays held until the returned ticket is passed to `settle` and the next fleet is loaded.
     pub fn take(&mut self, query: &PlacementQuery<'_>, place: &Placement) -> Ticket {
         self.refresh();
         let matched = self.matched(query);
@@ -20,7 +20,8 @@ impl PlacementIndex {
         self.add_ticket(allocation)
     }
 
-    /// Like `take`, but for the datastore of a new container VM. Only the disks are counted.
+    /// Like `take`, but for the choice of a new container VM's datastore. Holds only disk space,
+    /// and no capacity on a host.
     pub fn take_datastore(&mut self, query: &PlacementQuery<'_>, datastore: DatastoreId) -> Ticket {
         self.refresh();
         let matched = self.matched(query);
@@ -35,13 +36,15 @@ impl PlacementIndex {
         self.add_ticket(allocation)
     }
 
-    /// Marks a pending decision as committed or dropped. The next `sync` releases its allocations.
+    /// Marks a proposed placement as committed or dropped. The next `sync` releases the capacity
+    /// that it holds in the index.
     pub fn settle(&mut self, ticket: Ticket) {
         self.tickets.settle(ticket.0);
     }
 
-    /// Chooses a placement and the victims to preempt for it. Prefers the fewest victims, then the
-    /// lowest priority, then the smallest. Considers only clusters whose policy allows preemption.
+    /// Chooses a placement and the VMs or reservations to preempt for it. Prefers the fewest
+    /// victims, then victims of the lowest priority, then the smallest victims. Considers only
+    /// clusters whose policy allows preemption.
     pub fn displace(&mut self, query: &PlacementQuery<'_>) -> Option<(Placement, Vec<Victim>)> {
         self.refresh();
         let fleet = self.projected();
@@ -53,8 +56,9 @@ impl PlacementIndex {
         }
     }
 
-    /// Chooses a placement and its victims as if the victims of pending decisions were already
-    /// `removed`. Scans all hosts.
+    /// Chooses a placement, and any further VMs or reservations to preempt for it, as if the
+    /// victims in `removed` were already gone. Those are the victims of earlier, uncommitted
+    /// decisions. Scans all hosts.
     pub fn decide_without(
         &mut self,
         query: &PlacementQuery<'_>,
@@ -82,7 +86,8 @@ impl PlacementIndex {
         room
     }
 
-    /// Releases a pending decision's allocations immediately, without waiting for the next sync.
+    /// Releases the capacity that a proposed, uncommitted placement holds in the index at once,
+    /// without waiting for the next `sync`.
     fn release_now(&mut self, ticket: Ticket) {
         let mut touched = Touched::default();
         self.release_ticket(ticket.0, &mut touched);
@@ -115,7 +120,7 @@ impl PlacementIndex {
         Ticket(number)
     }
 
-    /// Adds a pending decision to the failover capacity tracking.
+    /// Counts a proposed, uncommitted placement against its cluster's failover capacity.
     pub(super) fn track_for_failover(&mut self, number: u32) {
         if self.failover_capacity.is_empty() {
             return;
@@ -171,8 +176,8 @@ impl PlacementIndex {
         allocation.numa = place.numa;
         allocation.numa_share = numa_share(allocation.charge, place.numa.count());
         allocation.count = 1;
-        // Store the failover data even if no cluster reserves failover capacity, because a policy
-        // may change while the decision is pending.
+        // Store the inputs for failover capacity checks even if no cluster reserves failover
+        // capacity, because a cluster's policy may change before this placement is committed.
         allocation.failover = Some(Box::new(FailoverTicket {
             demand: demand.clone(),
             seed: query.seed,
@@ -213,7 +218,8 @@ impl PlacementIndex {
         allocation.groups = self.groups_of(allocation, matched);
     }
 
-    /// Recomputes the rule groups of every pending decision under the current rules.
+    /// Recomputes, under the current rules, which rule groups count each proposed, uncommitted
+    /// placement.
     pub(super) fn regroup(&mut self) {
         let numbers: Vec<u32> = self.tickets.iter().map(|(number, _)| number).collect();
         for number in numbers {
@@ -224,8 +230,9 @@ impl PlacementIndex {
         }
     }
 
-    /// Returns the rule counts that include a pending decision: host-based scopes if it occupies a
-    /// host, and datastore scopes if it has disks.
+    /// Returns the rule groups that count a proposed, uncommitted placement. Rules that count per
+    /// host, fault domain or cluster apply if the placement has a host, and per-datastore rules
+    /// apply if it has disks.
     fn groups_of(
         &self,
         allocation: &TicketAllocation,

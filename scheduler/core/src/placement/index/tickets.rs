@@ -13,17 +13,19 @@ use crate::placement::failover_capacity::MemberSpec;
 use berth_model::{Bytes, DatastoreId, Demand, EndpointId, HostId, NumaNodes, Resources, Usage};
 use std::collections::BTreeMap;
 
-/// Handle of a pending decision, which the placement index counts until it is committed or dropped.
+/// Handle of a proposed placement, for which the placement index holds capacity until it is
+/// committed or dropped.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ticket(pub(super) u32);
 
-/// The resources that one pending decision has allocated.
+/// The resources that one proposed, uncommitted placement holds in the placement index.
 #[derive(Clone, Debug)]
 pub struct TicketAllocation {
     pub host: HostId,
-    /// The host's leaf, or `usize::MAX` if the host is not in the layout.
+    /// The chosen host's leaf in the score tree, or `usize::MAX` if the host is not in the tree's
+    /// layout.
     pub leaf: usize,
-    /// Number of the host's cluster.
+    /// The number that the placement index uses for the host's cluster.
     pub cluster: u32,
     pub charge: Resources,
     pub reserved: Bytes,
@@ -33,17 +35,18 @@ pub struct TicketAllocation {
     pub numa_share: Resources,
     /// Placements added to the host: 1, or 0 if the decision allocates only disks.
     pub count: u32,
-    /// Datastore id, datastore number and size of each disk.
+    /// For each disk: the datastore's id, the datastore's row in the placement index, and the
+    /// disk's size.
     pub disks: Vec<(DatastoreId, u32, Bytes)>,
     pub endpoint: EndpointId,
     pub usage: Usage,
     pub labels: BTreeMap<String, String>,
     pub groups: Vec<TicketCounts>,
-    /// Input for restart plans. `None` if the decision allocates only disks.
+    /// The inputs for failover capacity checks. `None` if the placement allocates only disks.
     pub failover: Option<Box<FailoverTicket>>,
 }
 
-/// The properties of a pending decision that restart plans use.
+/// The properties of a proposed, uncommitted placement that failover capacity checks need.
 #[derive(Clone, Debug)]
 pub struct FailoverTicket {
     pub demand: Demand,
@@ -74,11 +77,12 @@ impl TicketAllocation {
     }
 }
 
-/// A rule group that counts a pending decision, with the decision's role in the rule and its
-/// buckets.
+/// One rule group that counts a proposed, uncommitted placement: the group's key, how the rule
+/// matches the placement, and the host, fault domain, cluster or datastores in which it is counted.
 pub type TicketCounts = (GroupKey, RuleMatch, Vec<Bucket>);
 
-/// A slab of pending decisions, indexed by ticket number. Numbers are reused.
+/// A slab of the proposed, uncommitted placements that hold capacity in the index, indexed by
+/// ticket number. Numbers are reused.
 #[derive(Debug, Default)]
 pub struct Tickets {
     slots: Vec<Option<TicketAllocation>>,
@@ -140,7 +144,8 @@ impl Tickets {
         Some(allocation)
     }
 
-    /// Replaces a pending decision's rule groups after the rules changed.
+    /// Replaces the rule groups that count a proposed, uncommitted placement, after the rules have
+    /// changed.
     pub fn regroup(&mut self, number: u32, groups: Vec<TicketCounts>) {
         let Some(Some(allocation)) = self.slots.get_mut(number as usize) else { return };
         let before = std::mem::replace(&mut allocation.groups, groups);
@@ -162,8 +167,9 @@ impl Tickets {
         }
     }
 
-    /// Renumbers the hosts and datastores of pending decisions for a new layout, and recomputes
-    /// their allocations with the hosts' current hypervisor overhead.
+    /// After the placement index was rebuilt, updates the host leaves and datastore rows that
+    /// uncommitted placements refer to. Also recomputes their allocations with the hosts' current
+    /// hypervisor overhead.
     pub fn move_to(&mut self, layout: &LeafLayout, rows: &[HotRow]) {
         for allocation in self.slots.iter_mut().flatten() {
             allocation.leaf = layout.leaf(allocation.host).unwrap_or(usize::MAX);

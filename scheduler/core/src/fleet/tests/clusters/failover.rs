@@ -42,7 +42,8 @@ fn failover_follows_cluster_policy_and_waits_for_fence() {
         cell.apply_as_system(fail_over_to(clusters)).unwrap();
         set_maintenance(&mut cell, 2, true);
         cell.run(1, 1);
-        // Load host 5, so that the emptier host 3 wins if no failover clusters are set.
+        // Run a VM on host 5, so that failover would choose the emptier host 3 if no failover
+        // clusters were set.
         cell.run(2, 5);
         let incident = cell.fence(1, Finding::Dead);
         plan(&mut cell);
@@ -72,7 +73,7 @@ fn failover_respects_pins_and_endpoints_clusters() {
     cell.run(1, 1);
     cell.run(2, 1);
     cell.lose(1);
-    // The refusal of the first container must not block the second.
+    // The planner refuses the first container, which must not keep it from placing the second.
     plan(&mut cell);
     plan(&mut cell);
     assert_eq!([1, 2].map(|n| cell.host_of(n)), [None, Some(5)]);

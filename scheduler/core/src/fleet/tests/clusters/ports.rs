@@ -31,8 +31,8 @@ impl Switches {
         switches
     }
 
-    /// Updates every directory and checks the invariants. Returns the hosts that serve the port,
-    /// each with the host that it forwards to.
+    /// Updates every host's network directory and checks the invariants. Returns the hosts that
+    /// serve the container's published port, each with the host that it forwards to.
     fn update(&mut self) -> Vec<(u8, u8)> {
         let fleet = &self.cell.fleet;
         let concerned = hosts_concerned(fleet, &mut self.seen);
@@ -81,7 +81,8 @@ fn port_is_served_only_by_endpoints_clusters() {
     assert_eq!([3, 5].map(|n| switches.peers(n)), [vec![1, 2, 3], vec![5]]);
     allow(&mut switches.cell, &[]);
     assert_eq!(switches.update(), [(1, 1), (2, 1), (3, 1), (5, 1)]);
-    // The cluster in which the container runs always serves the port.
+    // The cluster in which the container runs still serves the published port, even if the endpoint
+    // may no longer use that cluster.
     allow(&mut switches.cell, &[THIRD_CLUSTER]);
     assert_eq!(switches.update(), [(1, 1), (2, 1), (5, 1)]);
     reload(&mut switches.cell);

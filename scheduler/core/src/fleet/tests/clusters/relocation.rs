@@ -155,7 +155,8 @@ fn rejected_relocation_changes_nothing() {
         (ENDPOINT, relocate(None, Some((1, DEFAULT_STORE, 9))), "no such datastore"),
         (ENDPOINT, relocate(Some((1, 9)), volume), "no such datastore"),
         (ENDPOINT, relocate(None, Some((2, DEFAULT_STORE, 101))), "cannot be allocated"),
-        // The volume fits, but the delta disk does not fit beside it.
+        // The volume alone fits on datastore 102, but the volume and the delta disk together do
+        // not.
         (ENDPOINT, relocate(Some((1, 102)), volume), "cannot be allocated"),
     ] {
         let refusal = cell.apply_command(command(sender, body)).unwrap_err().to_string();

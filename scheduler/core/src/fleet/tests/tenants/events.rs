@@ -23,7 +23,8 @@ fn flood_docker_events(cell: &mut Cell, count: usize) {
     }
 }
 
-/// Emits the events directly, because applying a command for each event would be slow.
+/// Fills the fleet's event history with `count` events. Emits them directly, because applying a
+/// command for each event would be slow.
 fn flood_fleet_events(cell: &mut Cell, count: usize) {
     for _ in 0..count {
         cell.index += 1;
@@ -56,7 +57,8 @@ fn check_flood<T: PartialEq + std::fmt::Debug>(
     for cell in [&mut cell, &mut replica] {
         flood(cell, 10);
         assert_eq!(read(cell, OTHER_ENDPOINT, 0), before);
-        // The flooding endpoint loses its own oldest events, and a read reports the gap.
+        // The endpoint that emitted too many events loses its own oldest events, and a read that
+        // starts before them fails instead of skipping them.
         let retained = shared + RESERVE_MAX;
         let oldest = cell.index - retained as u64;
         assert_eq!(read(cell, ENDPOINT, oldest).map(|events| events.len()), Some(retained));
@@ -69,8 +71,8 @@ fn check_flood<T: PartialEq + std::fmt::Debug>(
     assert_eq!(cell.fleet.events.reserve.of(OTHER_ENDPOINT).count(), 0);
     assert_eq!(cell.fleet.docker_events.reserve.of(OTHER_ENDPOINT).count(), 0);
 
-    // Below feature level 5 there are no per-endpoint event buffers. The gap is still reported
-    // after the level rises.
+    // Below feature level 5 there are no per-endpoint event buffers, so evicted events are lost. A
+    // read of those events still fails after the feature level has been raised.
     let mut old = quiet(4);
     flood(&mut old, shared + 10);
     assert_eq!(read(&old, OTHER_ENDPOINT, 0), None);

@@ -69,11 +69,13 @@ fn purge_keeps_volume_disks_by_default() {
     }
     cell.discarded(1, 1);
     assert_eq!(purge(&mut cell, false), DONE);
-    // No volume record remains, so no node receives an order to delete the disk.
+    // The volume's disk is kept: its record is gone, so no node receives an order to delete the
+    // disk.
     assert_eq!((cell.fleet.volumes().count(), cell.fleet.owned_by(ENDPOINT)), (0, None));
     assert_eq!(cell.fleet.datastore(store_id(100)).unwrap().charged, Bytes::ZERO);
     assert_eq!(purge(&mut cell, false), Err(Rejection::NoSuchEndpoint));
-    // The other endpoint keeps its image and network, and may use the released ports.
+    // The other endpoint keeps its image and network, and may use the host ports that the deleted
+    // endpoint had reserved.
     assert_eq!(publish(&mut cell, OTHER_ENDPOINT, 2, (8000, 8000)), Ok(8000));
     reload(&mut cell);
 }

@@ -20,7 +20,8 @@ pub(super) struct RestartClass {
 }
 
 impl ClusterTracker {
-    /// Converts a member to the planner's `Vm`, and registers any new class or group.
+    /// Converts a container VM or reservation to the restart planner's `Vm`. Assigns numbers to its
+    /// set of eligible hosts and to its rule groups if they are new.
     pub(super) fn vm(&mut self, fleet: &Fleet, newcomer: &MemberSpec<'_>) -> Vm {
         let demand = newcomer.room();
         let priority = newcomer.demand.priority;
@@ -120,7 +121,8 @@ impl ClusterTracker {
     }
 }
 
-/// Whether the host may restart container VMs of this class.
+/// Whether the host is an eligible failover target for container VMs with the requirements in
+/// `class`.
 fn allows(fleet: &Fleet, id: HostId, class: &RestartClass) -> bool {
     let Some(host) = fleet.host(id) else { return false };
     let facts = &host.facts;
