@@ -274,7 +274,8 @@ impl Guest {
                 })));
             }
             // Acknowledge the request to freeze the container's processes, but keep running the
-            // script. Only signals are held back while it is frozen.
+            // script. The only effect is that signals other than SIGKILL wait until the container
+            // is thawed.
             HostToGuest::Freeze { frozen } => {
                 self.paused = frozen;
                 self.send(GuestToHost::Frozen { frozen });
