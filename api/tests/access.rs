@@ -79,7 +79,8 @@ fn deleting_token_ends_its_event_stream() {
             http::OpenResponse::send(cell.api, "GET", "/v1/events", &headers, "").await;
         assert_eq!(stream.status, 200);
         assert_eq!(http::delete(cell.api, "/v1/tokens/eyes").await.status, 204);
-        // A complete body shows that the server ended the stream cleanly.
+        // Deleting the token must end its event stream cleanly. Reading the body would fail if the
+        // server had aborted the connection.
         stream.body().await.unwrap();
     });
 }
@@ -109,8 +110,8 @@ fn deleting_token_ends_its_docker_streams() {
         assert_eq!(http::delete(cell.api, "/v1/tokens/hands").await.status, 204);
         for stream in &mut streams {
             let ended = tokio::time::timeout(std::time::Duration::from_secs(30), stream.body());
-            // The log stream is aborted because the logs are incomplete. The other streams end
-            // cleanly.
+            // Only check that each stream ends after the token's deletion. The server aborts the
+            // log stream, to signal that the logs are incomplete, and ends the others cleanly.
             let _ =
                 ended.await.unwrap_or_else(|_| panic!("the stream did not end: {}", stream.head));
         }
@@ -127,7 +128,8 @@ fn anonymous_caller_reaches_only_public_operations() {
         for (path, methods) in document["paths"].as_object().unwrap() {
             let path = path.replace(['{', '}'], "");
             for (method, operation) in methods.as_object().unwrap() {
-                // A request from a web page in a local browser does not count as the local user.
+                // Send a foreign `Origin` header, as a web page in a local browser would. The
+                // loopback request then counts as anonymous and not as the local user.
                 let headers = [("origin", "http://evil.example")];
                 let method = method.to_uppercase();
                 let answer = http::request(cell.api, &method, &path, &headers, "").await;
@@ -305,10 +307,12 @@ fn revoked_certificate_is_refused_and_loses_open_streams() {
         let request = revoke(CertifiedRole::Client, "alice");
         let revoked = bob.revoke_certificates(&request).await.unwrap();
         assert_eq!(bob.revocations().await.unwrap().items, [revoked]);
-        // The certificate is refused on both the open connection and a new connection.
+        // The revoked certificate is refused, whether the client reuses its open connection or
+        // opens a new one.
         let refused = alice.hosts(&ListQuery::default()).await.unwrap_err();
         assert!(refused.problem().is_none_or(|problem| problem.code == "unauthenticated"));
-        // The client tries to resume the event stream, but every reconnection is refused.
+        // The client tries to resume its event stream, but every reconnection with the revoked
+        // certificate is refused.
         while events.next().await.expect("the stream ends with an error").is_ok() {}
         bob.hosts(&ListQuery::default()).await.unwrap();
         let renewed = client(&cell.identity(Role::Client, "alice"));

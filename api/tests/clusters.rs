@@ -16,7 +16,7 @@ const CLUSTERS: [&str; 2] = ["main", "west"];
 enum Storage {
     /// Both hosts use one shared datastore instead of a datastore each.
     Shared,
-    /// A live migration copies the disks.
+    /// Each host has its own datastore, and a live migration copies the disks between them.
     Mirrored,
     Separate,
 }
@@ -70,8 +70,8 @@ async fn datastore_of(caller: &Caller, volume: &str) -> Value {
     caller.get(&format!("/volumes/{volume}")).await["datastore"].clone()
 }
 
-/// Asserts that `/v1` and the Docker API give the same reason for the container's cluster, and that
-/// the reason contains `text`.
+/// Asserts that `/v1` and the Docker API give the same reason why the container's cluster was
+/// chosen, and that the reason contains `text`.
 async fn expect_reason(caller: &Caller, container: &str, text: &str) {
     let choice = caller.get(&format!("/container-vms/{container}/clusters")).await;
     assert!(choice["reason"].as_str().unwrap().contains(text), "{choice}");

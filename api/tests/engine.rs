@@ -50,8 +50,8 @@ fn container_in_restart_backoff_shows_restarting_and_can_be_stopped() {
         let extra = json!({"HostConfig": {"RestartPolicy": {"Name": "always"}}});
         cell.created("loop1", &["exit", "1"], extra).await;
         cell.post("/containers/loop1/start").await;
-        // The restart backoff doubles each time. After four restarts it is long enough to inspect
-        // the container.
+        // The delay before each restart doubles. After four restarts, the container stays in the
+        // `restarting` state long enough to be inspected.
         let due = |vm: &ContainerVm| vm.restarts.due.is_some() && vm.restarts.count >= 4;
         let inspected = inspect_when(&cell, "loop1", due).await;
         let state = &inspected["State"];
@@ -102,7 +102,8 @@ fn past_events_are_replayed_in_order() {
         let mut wait = http::OpenResponse::send(cell.docker, "POST", &path, &[], "").await;
         cell.post("/containers/short/start").await;
         wait.body().await.unwrap();
-        // With an `until` time in the past, the response ends after the last matching event.
+        // An out-of-range `until` time is refused. With a valid `until`, the event stream ends
+        // after the last matching event once that time has passed.
         let events = cell.get("/events?since=1&until=99999999999.9").await;
         assert_eq!(events.status, 400, "an out-of-range timestamp must be refused: {events:?}");
         let until = cell.scheduler.watch().borrow().time().0 / 1000 + 1;

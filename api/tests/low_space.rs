@@ -19,10 +19,11 @@ fn fake_free_bytes(directory: &Path) -> io::Result<u64> {
     }
 }
 
-/// Sets the reported free space to `bytes`, and waits until the scheduler's metrics show that value
-/// and the state `low`.
+/// Sets the fake free disk space to `bytes`, and waits until the scheduler's metrics show that
+/// value and a low-space flag equal to `low`.
 async fn set_free_bytes(cell: &Cell, bytes: u64, low: bool) {
-    // Write and rename, so that the probe never reads a partial file.
+    // Write a temporary file and rename it, so that the fake free-space probe never reads a partly
+    // written number.
     let directory = cell.replica_directory();
     std::fs::write(directory.join("new"), bytes.to_string()).unwrap();
     std::fs::rename(directory.join("new"), directory.join("free")).unwrap();
@@ -77,8 +78,8 @@ fn nearly_full_disk_refuses_creation_but_serves_other_requests() {
         let message = refused.json()["message"].as_str().unwrap().to_owned();
         assert!(message.contains("disk is nearly full"), "{message}");
 
-        // Placement without a reservation, reads, deletions, stops and reports from nodes still
-        // work.
+        // While disk space is low, dry-run placements, reads, deletions, stops and reports from
+        // nodes must still work.
         let decide = json!({"request": {"demand": {"cpu_millis": 100}}});
         assert_eq!(send(&cell, "/v1/placements", decide).await.status, 200);
         assert_eq!(http::get(cell.api, "/v1/container-vms").await.status, 200);

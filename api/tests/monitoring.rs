@@ -64,7 +64,8 @@ fn metric_series_count_is_independent_of_vm_count() {
         };
         let small = json!({"HostConfig": {"Memory": 64 << 20, "NanoCpus": 100_000_000}});
         red.run("first", small.clone()).await;
-        // The first scrape adds the series of its own route.
+        // Count the metric series on the second scrape, because the first scrape itself creates the
+        // series for the `/metrics` route.
         let (_, before) = (series().await, series().await);
         for number in 0..10 {
             red.run(&format!("vm-{number}"), small.clone()).await;

@@ -41,7 +41,8 @@ fn container_vm_is_created_started_stopped_and_deleted() {
     });
 }
 
-/// Each host has its own local datastore.
+/// Each host has only a local datastore, so a VM can run on the second host only if its image is
+/// copied there.
 #[test]
 fn image_is_copied_on_first_use_without_constraining_placement() {
     with_cell(0, |cell| async move {
@@ -103,7 +104,8 @@ fn failed_create_with_start_leaves_no_vm() {
         cell.load_busybox().await;
         let hosts = http::get(cell.api, "/v1/hosts").await.json();
         let host_memory = hosts["items"][0]["capacity"]["memory_bytes"].as_u64().unwrap();
-        // The VM fits on the empty host, but not next to the reservation.
+        // The VM requested below would fit on the empty host, but not together with this
+        // reservation.
         let held =
             json!({"reserve": true, "request": {"demand": {"memory_bytes": host_memory / 2}}});
         let held = http::post(cell.api, "/v1/placements", &held.to_string()).await;
@@ -121,8 +123,8 @@ fn failed_create_with_start_leaves_no_vm() {
     });
 }
 
-/// The VM has run before, and a refused start leaves no trace in the VM's state. Even so, a retry
-/// with the same idempotency key must not report success.
+/// A retry of a refused start, with the same idempotency key, must be refused too. The VM's state
+/// cannot show this: it has run before, and a refused start leaves no trace in it.
 #[test]
 fn refused_start_is_refused_again_on_idempotent_retry() {
     with_cell(1, |cell| async move {
@@ -169,7 +171,8 @@ fn idempotency_key_creates_at_most_one_container_vm() {
     });
 }
 
-/// Simulates a lost response: the retry arrives after the program has exited.
+/// Simulates a lost response to a start request: the client's retry arrives after the container has
+/// already exited.
 #[test]
 fn idempotent_retry_of_start_succeeds_after_exit() {
     with_cell(1, |cell| async move {

@@ -66,8 +66,8 @@ impl Pair {
     }
 }
 
-/// If the stream stayed open, the client would keep waiting for events that only the other replicas
-/// have.
+/// A replica without quorum must end its event streams. Otherwise a client would keep waiting for
+/// events that only the other replicas receive.
 #[test]
 fn v1_event_stream_ends_when_replica_loses_quorum() {
     let test = async {

@@ -7,7 +7,8 @@ use std::thread::JoinHandle;
 
 pub(crate) type BackgroundWork = Box<dyn FnOnce() + Send>;
 
-/// Runs background work on new threads, or queues it for the caller of a stepped replica.
+/// Runs background work on new threads. For a simulated replica, which has no threads, queues the
+/// work for the simulator to run.
 pub(crate) enum BackgroundRunner {
     Threads,
     Manual(Sender<BackgroundWork>),

@@ -66,10 +66,10 @@ pub enum GroupBootstrapError {
     Restore { index: u64, detail: String },
 }
 
-/// Makes `replica` the only voter of a new group in an empty directory. `state` is the state
+/// Makes `replica` the only voter of a new Raft group in an empty directory. `state` is the state
 /// machine's snapshot at `index`, and `address` is where other replicas will reach the replica. The
-/// replica ids in `past` can never rejoin, because their disks may hold a different log at the same
-/// indexes.
+/// replica ids of the previous group (`past`) can never rejoin, because their disks may hold a
+/// different log at the same indexes.
 pub fn bootstrap_group(
     directory: &Path,
     cell: &str,
@@ -165,14 +165,15 @@ pub fn last_state(
 }
 
 fn open(directory: &Path) -> Result<EngineLog, GroupBootstrapError> {
-    // Peers and addresses do not matter for opening the files, so use dummy values.
+    // `Options` requires a replica id, peers and an address, but opening the log files uses none of
+    // them. Pass dummy values.
     let dummy_address = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
     let options = Options::new(1, Default::default(), dummy_address, directory.to_owned());
     open_log(&options).map_err(|error| GroupBootstrapError::Open(Box::new(error)))
 }
 
-/// Writes the snapshot, and then the log's state record. Writing the state record makes the change
-/// take effect.
+/// Writes the snapshot file, and then the Raft log's state record (`durable`). The new group takes
+/// effect only with the second write.
 fn write(
     directory: &Path,
     log: &EngineLog,
@@ -187,8 +188,8 @@ fn write(
 }
 
 impl Durable {
-    /// Returns the durable record of a single-voter group whose snapshot covers the log up to
-    /// `position`.
+    /// Returns the Raft state to store on disk for a group with a single voter, whose snapshot
+    /// covers the log up to `position`.
     fn single_voter(
         cell: &str,
         replica: ReplicaId,

@@ -2,13 +2,14 @@
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// The Raft loop's current time. It is read once per iteration, or supplied by the caller of a
-/// stepped (simulated) replica.
+/// The Raft loop's current time. It is read from the clock once per iteration, or supplied by the
+/// simulator for a simulated replica.
 #[derive(Clone, Copy, Debug)]
 pub struct Moment {
     /// Monotonic time, used for ticks and deadlines.
     pub at: Instant,
-    /// Wall time in milliseconds. It may jump, so its user must keep timestamps monotonic.
+    /// Wall-clock time in milliseconds. It may jump backwards, so code that derives log timestamps
+    /// from it must keep them monotonic.
     pub wall_ms: u64,
 }
 

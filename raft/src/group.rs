@@ -18,7 +18,8 @@ use crate::message::Granted;
 use crate::options::ReplicaId;
 use crate::status::StopReason;
 
-/// Timeout of one attempt, after which the request is sent again to the current leader.
+/// Timeout of one attempt at a membership request, after which the request is sent again to the
+/// current leader.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay before retrying after a transient error.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -106,8 +107,8 @@ impl ReplicaHandle {
     ) -> Result<(), GroupError> {
         let deadline = Instant::now() + time_limit;
         loop {
-            // Repeat the request on each iteration, because the change may be lost if its leader
-            // fails.
+            // Request the membership change again on each iteration, because the change may be lost
+            // if the leader that accepted it fails.
             self.request_with_retry(Some(change), deadline).await?;
             let remaining = deadline.saturating_duration_since(Instant::now());
             if self.wait_until_complete(change, remaining.min(ATTEMPT_TIMEOUT)).await {
@@ -153,7 +154,7 @@ impl ReplicaHandle {
             let remaining = deadline.saturating_duration_since(Instant::now());
             let outcome = match timeout(remaining.min(ATTEMPT_TIMEOUT), answer).await {
                 Ok(Ok(granted)) => granted.outcome(),
-                // The loop exited without responding.
+                // The Raft loop exited without answering the membership request.
                 Ok(Err(_)) => Err(GroupError::Stopped),
                 Err(_) => Err(GroupError::NoLeader),
             };

@@ -21,8 +21,8 @@ use crate::members::Members;
 use crate::options::ReplicaId;
 use crate::status::{Role, Status, StopReason};
 
-/// Extra time to wait for the loop's response after a request's deadline. After that, a command's
-/// outcome is unknown.
+/// Extra time to wait for the Raft loop's response after a request's deadline. If none arrives by
+/// then, a proposed command's outcome is reported as unknown.
 const GRACE: Duration = Duration::from_secs(1);
 
 /// The result of an applied command.
@@ -41,7 +41,7 @@ pub enum ProposeError {
     Full,
     #[error("no leader accepted the command in time; it was not applied")]
     NoLeader,
-    /// The outcome is unknown. Retry with the same idempotency key.
+    /// The command may or may not have been applied. Retry with the same idempotency key.
     #[error("command may or may not have been applied")]
     Unknown,
     #[error("command exceeds the size limit of the log")]
@@ -77,15 +77,16 @@ pub enum ReadError {
     Stopped,
 }
 
-/// The loop's input queue, which never blocks. Internal and external inputs share one channel, so a
-/// counter limits the external inputs.
+/// The Raft loop's input queue. Sending never blocks. The channel also carries internal inputs that
+/// must not be lost, so a separate counter limits the inputs from clients and peers.
 #[derive(Clone)]
 pub(crate) struct Inbox {
     queue: Sender<CoreInput>,
     depth: Arc<AtomicUsize>,
 }
 
-/// Queue depth at which external inputs are refused.
+/// Number of inputs queued for the Raft loop at which further inputs from clients and peers are
+/// refused.
 const INBOX_CAPACITY: usize = 16_384;
 
 impl Inbox {
@@ -93,8 +94,8 @@ impl Inbox {
         Self { queue, depth: Arc::new(AtomicUsize::new(0)) }
     }
 
-    /// Queues an input regardless of the limit. Use it for inputs that must not be lost and whose
-    /// number is inherently bounded.
+    /// Queues an input for the Raft loop even if the inbox is full. Use it for inputs that must not
+    /// be lost and whose number is inherently bounded.
     pub(crate) fn push(&self, input: CoreInput) -> Result<(), InboxRefusal> {
         self.depth.fetch_add(1, Ordering::Relaxed);
         self.queue.send(input).map_err(|_| InboxRefusal::Gone)
@@ -154,11 +155,12 @@ impl ReplicaHandle {
         self.propose_as(Urgency::Need, command, deadline).await
     }
 
-    /// Reports whether the log's disk is nearly full. While the disk is nearly full, this replica
-    /// refuses client requests. All replicas refuse them if this replica is the leader, or if the
-    /// rest of the group could not continue without this replica.
+    /// Informs the replica whether its log's disk is nearly full. While it is, this replica refuses
+    /// commands that can wait. All replicas refuse such commands if this replica is the leader, or
+    /// if the other voters could not form a quorum without it.
     pub fn set_low_space(&self, low: bool) {
-        // A stopped replica accepts no requests anyway.
+        // Ignore a push error. It means that the replica has stopped, so it accepts no commands
+        // whatever its disk space.
         let _ = self.inbox.push(CoreInput::LowSpace(low));
     }
 
@@ -200,7 +202,8 @@ impl ReplicaHandle {
         }
         let changed =
             status.wait_for(|status| status.role != Role::Leader && status.leader.is_some());
-        // The caller can read the outcome from the status. An error means that the replica stopped.
+        // Ignore the result of the wait: the caller can see from `status` whether leadership moved.
+        // An error from `wait_for` only means that the replica stopped.
         let _ = tokio::time::timeout(Duration::from_secs(2), changed).await;
     }
 

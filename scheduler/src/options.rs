@@ -25,7 +25,7 @@ pub struct Options {
     pub nodes_listen: SocketAddr,
     /// Address advertised to nodes. `None` means `nodes_listen`.
     pub nodes_advertise: Option<SocketAddr>,
-    /// The `/v1` listener, which is advertised for service discovery.
+    /// Address of this scheduler's `/v1` API listener, which is advertised for service discovery.
     pub api: Option<ListenAddress>,
     /// A host is marked unresponsive after this long without a message from its node. 1 s to 10
     /// min.
@@ -56,8 +56,8 @@ pub struct Options {
 
 #[derive(Clone, Copy, Debug)]
 pub struct SpaceOptions {
-    /// Below this number of free bytes, non-urgent commands fail with `SubmitError::LowSpace`. 0
-    /// disables the check.
+    /// When the Raft log's disk has fewer free bytes than this, non-urgent commands fail with
+    /// `SubmitError::LowSpace`. 0 disables the check.
     pub low_water: u64,
     /// Returns the free bytes on the file system that holds a directory.
     pub probe: fn(&Path) -> io::Result<u64>,
@@ -113,8 +113,8 @@ pub enum OptionsError {
 impl Options {
     pub const SILENT_AFTER: Duration = Duration::from_secs(5);
     pub const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
-    /// More planner threads help only on a machine with spare cores beyond the replica's own
-    /// threads.
+    /// Default number of planner threads. More help only on a machine with spare cores beyond the
+    /// replica's own threads.
     pub const PLANNERS: usize = 1;
     pub const PLACEMENT_QUEUE: usize = 1 << 16;
 

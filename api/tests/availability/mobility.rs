@@ -124,7 +124,8 @@ fn balancing_advice_migrates_nothing_until_applied() {
             run(&cell, &format!("web-{number}"), json!({})).await;
         }
         join(&cell, 2).await;
-        // Balancing does not propose a host that has only just joined, so poll for advice.
+        // Load balancing does not move VMs to a host that has only just joined, so poll until the
+        // advice contains a move.
         let mut poll = tokio::time::interval(std::time::Duration::from_millis(250));
         let advice = loop {
             poll.tick().await;

@@ -19,7 +19,7 @@ fn client(cell: &Cell) -> Client {
     Client::new(&[format!("http://{}", cell.api)], None).unwrap()
 }
 
-/// Returns the problem code and detail of a failed request.
+/// Returns the `code` and `detail` fields of a failed request's problem response.
 fn refusal<T: std::fmt::Debug>(answer: Result<T, ClientError>) -> (String, String) {
     let error = answer.unwrap_err();
     let problem = error.problem().unwrap_or_else(|| panic!("{error:?}"));
@@ -42,8 +42,8 @@ async fn run(cell: &Cell, name: &str, extra: Value) -> ContainerVmView {
     serde_json::from_slice(&created.body).unwrap()
 }
 
-/// Returns the cell's events, each formatted as its `what` field, followed by `:` and its phase if
-/// it has a phase.
+/// Returns the cell's events as strings: the event's `what` field, followed by `:` and the event's
+/// phase if it has one.
 async fn events(cell: &Cell) -> Vec<String> {
     let page = http::get(cell.api, "/v1/events?limit=1000").await.json();
     let word = |event: &Value| {

@@ -14,7 +14,8 @@ pub struct Caller {
     docker: SocketAddr,
     api: SocketAddr,
     headers: Vec<(&'static str, String)>,
-    /// The token's secret. Empty for the local admin.
+    /// Secret of the API token that this caller sends. Empty for the local admin, which needs no
+    /// token.
     pub secret: String,
 }
 
@@ -94,8 +95,8 @@ impl Caller {
         loaded.expect_text(200, "Loaded image");
     }
 
-    /// Creates a container that runs until it is stopped, with the members of `extra` added to the
-    /// request body.
+    /// Creates a container that runs until it is stopped, with the JSON fields of `extra` added to
+    /// the request body.
     pub async fn create(&self, name: &str, extra: Value) -> Response {
         let mut body = json!({"Image": "busybox", "Cmd": ["sleep"]});
         for (key, value) in extra.as_object().into_iter().flatten() {

@@ -13,8 +13,8 @@ use tokio::sync::Barrier;
 #[derive(Default)]
 pub struct Execs {
     known: Mutex<BTreeMap<ExecId, ExecState>>,
-    /// If set, the next exec request waits at this barrier twice, and is then refused as if the VM
-    /// had migrated away.
+    /// Lets a test pause the next exec request. The request waits at this barrier once to signal
+    /// its arrival and again to be released, and is then refused as if the VM had migrated away.
     pub departure: Mutex<Option<Arc<Barrier>>>,
     /// Time that the simulated guest takes to start a process.
     pub start_delay: Mutex<Duration>,

@@ -7,8 +7,8 @@ use berth_model::container::guest_operation::{
 use berth_model::stream::{FromNode, OutputStream};
 use berth_wire::codec;
 
-/// Returns canned output for a guest operation: one process, one added file, or a directory for any
-/// path.
+/// Returns canned output for a request to the guest agent. A process list has one process, a file
+/// system diff has one added file, and any path is a directory.
 pub fn canned_output(operation: &GuestOperation) -> Vec<FromNode> {
     let data = match operation {
         GuestOperation::Processes => codec::encode(&vec![ProcessInfo {

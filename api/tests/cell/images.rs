@@ -43,8 +43,8 @@ pub fn registry(wanted: Option<PullSelector>, credentials: &Credentials) -> Vec<
     wanted.map(found).into_iter().collect()
 }
 
-/// Simulates a registry search. The only result is the search term, and its description echoes the
-/// request's parameters.
+/// Simulates a registry search. It returns one image, named after the search term, whose
+/// description echoes the request's parameters.
 pub fn search(order: SearchOrder) -> Vec<FromNode> {
     let SearchOrder { registry, term, limit, credentials } = order;
     let description = format!("{registry}, {limit} for {:?}", credentials.username);
@@ -78,8 +78,8 @@ pub async fn load(mut sender: LinkSender, mut receiver: LinkReceiver) {
     let _ = sender.send(&FromNode::End).await;
 }
 
-/// Simulates a pull. The tag `none` is missing, `far` has an unreachable registry, and `large`
-/// fails unless `has_space`. Other tags succeed.
+/// Simulates an image pull whose result depends on the tag. `none` does not exist, `far` has an
+/// unreachable registry, and `large` fails unless `has_space`. Other tags succeed.
 pub async fn pull(order: PullOrder, has_space: bool, mut sender: LinkSender) {
     sender.send(&FromNode::Accepted).await.unwrap();
     let PullSelector::Tag(tag) = order.wanted else { return };

@@ -5,11 +5,12 @@ use berth_model::HostId;
 use berth_model::stream::{FromNode, OutputFrom, OutputStream, StreamRequest, ToNode};
 use berth_wire::link::{LinkReceiver, LinkSender};
 
-/// The run's log. A host serves one byte and then reports a migration.
+/// The log output of the simulated container. Each logs request to a fake node returns one byte of
+/// it, and then reports that the VM has migrated.
 pub const LOG: &[u8] = b"one\ntwo";
 
-/// Serves an attach or logs stream. An attach echoes one chunk of stdin and then reports a
-/// migration.
+/// Serves an attach or logs stream on a fake node. An attach echoes one chunk of stdin, and then
+/// reports that the VM has migrated to host `to`.
 pub async fn serve(
     to: HostId,
     request: StreamRequest,

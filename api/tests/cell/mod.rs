@@ -216,8 +216,8 @@ impl Cell {
         http::post(self.docker, &path, &body.to_string()).await
     }
 
-    /// Creates a container that runs `command`, with the members of `extra` added to the request
-    /// body. Returns the container's id.
+    /// Creates a container that runs `command`, with the JSON fields of `extra` added to the
+    /// request body. Returns the container's id.
     pub async fn created(&self, name: &str, command: &[&str], extra: serde_json::Value) -> String {
         let mut body = serde_json::json!({"Image": "busybox", "Cmd": command});
         for (key, value) in extra.as_object().into_iter().flatten() {
@@ -256,8 +256,8 @@ pub fn identity(authority: &Authority, dir: &tempfile::TempDir, role: Role, id: 
     Tls::load(&files).unwrap()
 }
 
-/// Returns an address on a loopback IP unique to this process, so that outgoing connections never
-/// take the port.
+/// Returns a new port on a loopback IP that is unique to this process. Outgoing connections use
+/// another source IP, so they cannot occupy the port.
 pub fn free_address() -> SocketAddr {
     use std::sync::atomic::{AtomicU16, Ordering};
     static NEXT: AtomicU16 = AtomicU16::new(7001);

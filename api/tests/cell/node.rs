@@ -38,7 +38,7 @@ use tokio::task::AbortHandle;
 pub const SHARED: DatastoreId = DatastoreId::from_bytes([0xdd; 16]);
 /// Image deletion on this datastore never finishes.
 pub const HANGING: DatastoreId = DatastoreId::from_bytes([0x11; 16]);
-/// A live migration never completes for a program that has this argument.
+/// Command-line argument that makes a simulated container's live migration never complete.
 pub const NEVER_CONVERGES: &str = "restless";
 /// Downtime reported for every completed live migration.
 pub const DOWNTIME_MS: u64 = 17;
@@ -53,7 +53,8 @@ pub struct Node {
 pub struct FakeState {
     runs: Mutex<BTreeMap<(ContainerId, Epoch), Arc<Run>>>,
     ordered: Mutex<BTreeSet<(ContainerId, Epoch)>>,
-    /// Queue of facts for the scheduler. Each `Vec` is sent as one report.
+    /// Queue of events (`Fact`s) that the fake node reports to the scheduler. Each `Vec` is sent as
+    /// one report.
     facts: mpsc::UnboundedSender<Vec<Fact>>,
     pub signals: Mutex<Vec<u8>>,
     pub execs: Execs,
@@ -61,7 +62,8 @@ pub struct FakeState {
     pub image_transfers: Mutex<Vec<ImageTransferOrder>>,
     /// Datastores on which the node was ordered to delete unused images.
     pub collected: watch::Sender<Vec<DatastoreId>>,
-    /// Volumes whose disks the node was ordered to delete, with the maximum epoch of each order.
+    /// Volumes whose disks the node was ordered to delete, each with the highest volume epoch that
+    /// the delete order covers.
     pub deleted: Mutex<BTreeMap<VolumeId, Epoch>>,
     pub jobs: volumes::Jobs,
     /// The network directory that a real node would pass to its switch.
@@ -70,7 +72,8 @@ pub struct FakeState {
     pub protocol: AtomicU16,
     /// If set, external DHCP servers grant no leases.
     pub no_leases: AtomicBool,
-    /// If set, every stream reports a migration to this host. See [`super::migrating`].
+    /// If set, every attach or logs stream reports that its VM has migrated to this host. See
+    /// [`super::migrating`].
     pub moves_to: Mutex<Option<HostId>>,
     /// Tasks of the open streams. `cut_streams` aborts them.
     streams: Mutex<Vec<AbortHandle>>,
@@ -119,8 +122,8 @@ impl Node {
     }
 }
 
-/// Returns the facts of host `number`. Each rack has two hosts: `host-1` is in `r1`, and `host-3`
-/// in `r2`.
+/// Returns the description that fake host `number` registers with. Each rack has two hosts:
+/// `host-1` is in `r1`, and `host-3` in `r2`.
 pub fn facts(number: usize, size: Size) -> HostFacts {
     let datastore = DatastoreFacts {
         name: "shared".to_owned(),

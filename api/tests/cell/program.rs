@@ -7,7 +7,8 @@ use tokio::sync::watch;
 /// One run of a container VM.
 pub struct Run {
     pub records: Mutex<Vec<(OutputStream, u64, Vec<u8>)>>,
-    /// Incremented on each output record and when the run ends.
+    /// Counter that wakes the readers of the program's output. Incremented on each output record
+    /// and when the program ends.
     pub changed: watch::Sender<u64>,
     pub ended: Mutex<bool>,
     pub argv: Vec<String>,
@@ -17,8 +18,8 @@ pub struct Run {
 pub enum StartOutcome {
     /// Exits immediately with this code.
     Exit(i32),
-    /// Exits immediately with code 0, but its disk writes may be lost. The start and the exit are
-    /// reported together.
+    /// Exits immediately with code 0, and reports that its disk was not shut down cleanly. The node
+    /// sends the start and the exit in one report.
     Unclean,
     /// Runs until it is stopped or its stdin closes.
     Running,
@@ -36,7 +37,8 @@ impl Run {
 
     pub fn write(&self, stream: OutputStream, text: impl AsRef<[u8]>) {
         let mut records = self.records.lock().unwrap();
-        // Timestamps count nanoseconds from a fixed time, so that tests do not depend on a clock.
+        // Log timestamps are a fixed time plus one nanosecond per record, so that tests do not
+        // depend on a clock.
         let time = 1_700_000_000_000_000_000 + records.len() as u64;
         records.push((stream, time, text.as_ref().to_vec()));
         drop(records);
@@ -68,7 +70,8 @@ impl Run {
             }
             ["unclean"] => StartOutcome::Unclean,
             ["well"] => StartOutcome::Healthy,
-            // Commands used by the recorded client sessions.
+            // The following commands appear in the recorded Docker CLI and Compose sessions that
+            // the `clients` tests replay.
             ["false"] => StartOutcome::Exit(1),
             [program @ ("uname" | "wget"), ..] => {
                 self.write(OutputStream::Stdout, format!("output of {program}\n"));

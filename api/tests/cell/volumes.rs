@@ -78,7 +78,7 @@ pub fn reply_to(
     }
 }
 
-/// Returns a fixed backup list, for any endpoint and any store.
+/// Returns a fixed list of volume backups, for any endpoint and any volume store.
 pub fn backups() -> Vec<FromNode> {
     vec![encode_output(&Vec::from(["data/nightly-20261217T084123Z"]))]
 }

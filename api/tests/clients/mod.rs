@@ -84,7 +84,8 @@ fn compose_up_recreate_and_down_succeed() {
         );
         assert_eq!(compose.step("exec").await.last("GET /exec/{id}/json").json()["ExitCode"], 0);
 
-        // Compose compares this label with its own hash of the service.
+        // Compose recreates a container if its `config-hash` label differs from the hash that
+        // Compose computes for the service.
         let hash =
             |container: &Value| container["Labels"]["com.docker.compose.config-hash"].clone();
         let unchanged = containers(&compose.step("up without a change keeps the containers").await);
@@ -110,8 +111,8 @@ fn compose_up_recreate_and_down_succeed() {
     });
 }
 
-/// Without the h2c upgrade, buildx would pull a BuildKit image. `docker::build` tests the gRPC
-/// calls after the upgrade.
+/// If the server refused the h2c upgrade, buildx would fall back to pulling a BuildKit image.
+/// `docker::build` tests the gRPC calls after the upgrade.
 #[test]
 fn buildx_connection_is_upgraded_to_grpc() {
     with_networks(1, |cell| async move {
@@ -124,13 +125,14 @@ fn buildx_connection_is_upgraded_to_grpc() {
     });
 }
 
-/// Returns the last container list that the step fetched, keyed by name.
+/// Returns the last container list that the replayed client command (`step`) fetched, keyed by
+/// container name.
 fn containers(step: &Step) -> BTreeMap<String, Value> {
     let list: Vec<Value> = serde_json::from_value(step.last(LIST).json()).unwrap();
     list.into_iter().map(|line| (line["Names"][0].as_str().unwrap().to_owned(), line)).collect()
 }
 
-/// Returns the stdout and exit code of the container that the step ran.
+/// Returns the stdout and exit code of the container that the replayed client command (`step`) ran.
 fn outcome(step: &Step) -> (String, Value) {
     let [stdout, _, _] = http::frames(&step.last("POST /containers/{id}/attach").body);
     (stdout, step.last("POST /containers/{id}/wait").json()["StatusCode"].take())

@@ -9,7 +9,7 @@ use serde_json::Value;
 use std::collections::{BTreeMap, VecDeque};
 use tokio::io::AsyncWriteExt as _;
 
-/// One line of a file in tests/fixtures/clients.
+/// One recorded Docker API request: a line of a file in tests/fixtures/clients.
 #[derive(Deserialize)]
 struct Recorded {
     step: String,
@@ -18,18 +18,20 @@ struct Recorded {
     headers: BTreeMap<String, String>,
     body: Option<Value>,
     status: u16,
-    /// The `Id` in the response, which later requests refer to.
+    /// The `Id` in the recorded response to this request. Later recorded requests use it to refer
+    /// to the created object.
     id: Option<String>,
 }
 
 pub struct Replay<'a> {
     cell: &'a Cell,
     remaining: VecDeque<Recorded>,
-    /// Maps recorded ids to the corresponding ids in this cell.
+    /// Maps each object id in the recording to the id that the same object got in the test cell.
     ids: BTreeMap<String, String>,
 }
 
-/// The responses of one step, each with its operation, such as `GET /containers/{id}/json`.
+/// The responses to one replayed client command, each with its API operation, such as `GET
+/// /containers/{id}/json`.
 pub struct Step(Vec<(String, Response)>);
 
 impl<'a> Replay<'a> {
@@ -38,8 +40,8 @@ impl<'a> Replay<'a> {
         Replay { cell, remaining, ids: BTreeMap::new() }
     }
 
-    /// Replays the next step, which must be `name`. Every response must have the recorded status
-    /// and decode as its bollard-stubs type.
+    /// Replays the requests of the next recorded client command, whose label must be `name`. Every
+    /// response must have the recorded status and decode as its bollard-stubs type.
     pub async fn step(&mut self, name: &str) -> Step {
         assert_eq!(self.remaining.front().map(|next| next.step.as_str()), Some(name));
         let (mut answers, mut streams) = (Vec::new(), Vec::new());
@@ -57,9 +59,11 @@ impl<'a> Replay<'a> {
                 );
             }
             match operation.as_str() {
-                // These streams end only when the client disconnects.
+                // The event and gRPC streams end only when the client disconnects, so keep only
+                // their response headers.
                 "GET /events" | "POST /grpc" => answers.push((operation, head_only(open))),
-                // These streams end only after later requests of the same step.
+                // Wait and attach responses end only after later requests of the same client
+                // command, so read their bodies afterwards.
                 "POST /containers/{id}/wait" | "POST /containers/{id}/attach" => {
                     streams.push((operation, open));
                 }
@@ -123,7 +127,8 @@ fn head_only(open: OpenResponse) -> Response {
 
 async fn finish(mut open: OpenResponse) -> Response {
     if open.status == 101 {
-        // The client has no stdin to send. The server may have closed the connection already.
+        // Half-close the upgraded connection, because the replayed client has no stdin to send.
+        // Ignore errors: the server may have closed the connection already.
         let _closed = open.stream.shutdown().await;
     }
     let body = open.body().await.unwrap();

@@ -16,9 +16,9 @@ const BAD_FILTER: &str = "filters=%7B%22frob%22%3A%5B%22x%22%5D%7D";
 const CLI_CREATE_BODY: &str =
     include_str!("../../../tests/fixtures/create-requests/cli-run-no-network.json");
 
-/// The calls must run in order, because later calls use the state left by earlier calls. The
-/// container `up` is running, and `down` was never started. `EXEC` is replaced with the id of the
-/// latest exec.
+/// Test calls to the Docker API. They must run in order, because later calls use the state left by
+/// earlier calls. The container named `up` is running, and the container named `down` was never
+/// started. `EXEC` in a path is replaced with the id of the latest exec.
 pub const CALLS: &[Call] = &[
     ("GET /_ping", "/_ping", "", 200),
     ("HEAD /_ping", "/_ping", "", 200),
@@ -136,14 +136,14 @@ pub const CALLS: &[Call] = &[
     ("POST /exec/{id}/resize", "/exec/nope/resize?h=1&w=1", "", 404),
     ("POST /exec/{id}/start", "/exec/EXEC/start", r#"{"Detach":true}"#, 200),
     ("POST /exec/{id}/start", "/exec/nope/start", "{}", 404),
-    // The exec has exited by now. While an exec runs, its exit code is null as in Docker Engine,
-    // but the API document requires a number.
+    // Inspect the exec only after it has exited. A running exec has a null exit code, as in Docker
+    // Engine, which would violate the number type in Docker's API document.
     ("GET /exec/{id}/json", "/exec/EXEC/json", "", 200),
     ("GET /exec/{id}/json", "/exec/nope/json", "", 404),
     ("DELETE /containers/{id}", "/containers/up", "", 409),
     ("DELETE /containers/{id}", "/containers/up?force=1", "", 204),
     ("DELETE /containers/{id}", "/containers/up", "", 404),
-    // Returns the events of all the calls above.
+    // This call comes last, so that its response contains the events of all earlier calls.
     ("GET /events", "/events?since=0&until=NOW", "", 200),
 ];
 

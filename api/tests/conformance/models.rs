@@ -46,7 +46,8 @@ pub fn fault(operation: &str, answer: &Response) -> Option<String> {
     decode(answer)
 }
 
-/// `Status` is free-form in the API, but bollard-stubs takes only empty objects as its values.
+/// Response type of volume inspect. Replaces the `Status` field of the bollard-stubs type, which
+/// accepts only empty objects as values although the Docker API allows any.
 #[derive(serde::Deserialize)]
 struct VolumeInspect {
     #[serde(rename = "Status")]
@@ -55,7 +56,8 @@ struct VolumeInspect {
     _rest: Volume,
 }
 
-/// Defined here because later API versions, and therefore bollard-stubs, use a different layout.
+/// Response type of `GET /system/df`. The bollard-stubs type does not fit, because it follows later
+/// Docker API versions, which use a different layout.
 #[derive(serde::Deserialize)]
 struct DiskUsage {
     #[serde(rename = "Images")]

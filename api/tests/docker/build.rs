@@ -9,7 +9,8 @@ const ADVICE: &str = "berth endpoint set default --builder-image IMAGE";
 #[test]
 fn classic_build_client_can_upload_whole_context_before_error() {
     with_cell(0, |cell| async move {
-        // The context is larger than the socket buffers.
+        // Make the build context larger than the socket buffers, so that the upload completes only
+        // if the server reads all of it.
         let context = "x".repeat(32 << 20);
         let answer = http::post(cell.docker, "/v1.50/build", &context).await;
         assert_eq!(answer.status, 500);

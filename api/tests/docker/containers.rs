@@ -114,7 +114,8 @@ fn missing_executable_fails_start_with_docker_error_text() {
         let start = cell.post(&format!("/containers/{id}/start")).await;
         assert_eq!(start.status, 400);
         assert!(start.message().contains("executable file not found"), "{start:?}");
-        // The Docker CLI waits for the container's removal before it exits.
+        // After a failed start, the Docker CLI waits for the `AutoRemove` container's removal
+        // before it exits. So this wait request must complete.
         wait.body().await.unwrap();
         assert_eq!(cell.get("/containers/json?all=1").await.json(), json!([]));
     });
@@ -142,7 +143,8 @@ fn full_cluster_refuses_with_reason_and_leaves_no_pending_container() {
         assert_eq!(too_large.status, 503, "{too_large:?}");
         assert!(too_large.message().contains("0 of 1 hosts fit"), "{too_large:?}");
         assert_eq!(cell.get("/containers/json?all=1").await.json(), json!([]));
-        // The host fits only one of these containers. Starting the second fails instead of waiting.
+        // The host has memory for only one of the three containers created here. Starting a second
+        // must fail immediately instead of waiting for capacity.
         for name in ["one-1", "two-2", "three-3"] {
             cell.created(name, &["sleep"], json!({"HostConfig": {"Memory": 1_500_000_000}})).await;
         }
@@ -163,7 +165,8 @@ fn wait_is_cancelled_when_client_disconnects() {
         let path = format!("/v1.50/containers/{id}/wait?condition=next-exit");
         let wait = http::OpenResponse::send(cell.docker, "POST", &path, &[], "").await;
         drop(wait);
-        // Poll until the server has closed the Docker API connection.
+        // The client has disconnected, so the server must release the wait request's connection.
+        // Poll until the connection count is 0.
         let deadline = tokio::time::Instant::now() + crate::cell::WAIT_TIMEOUT;
         loop {
             let metrics = http::get(cell.api, "/metrics").await.text();

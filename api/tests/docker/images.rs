@@ -88,7 +88,8 @@ fn pull_streams_progress_and_records_image() {
         let elsewhere = pull("fromImage=localhost:5000/team/app&tag=1").await.text();
         let first_line = json!({"status": "Pulling from team/app", "id": "1"});
         assert_eq!(lines(&elsewhere)[0], first_line);
-        // The pull succeeds after the deletion of unused images has freed space.
+        // The fake node fails a pull of the tag `large` for lack of space. The pull succeeds once
+        // unused images have been deleted.
         let large = pull("fromImage=played&tag=large").await.text();
         assert!(large.contains("Status: Downloaded newer image for played:large"), "{large}");
     });
@@ -157,8 +158,9 @@ fn hanging_datastore_does_not_block_image_cleanup_elsewhere() {
             cell.load_busybox().await;
             let removed = http::delete(cell.docker, "/v1.50/images/busybox").await;
             assert_eq!(removed.status, 200, "{removed:?}");
-            // The hanging datastore gets only one cleanup request. The shared datastore gets one
-            // per round.
+            // Each image removal triggers a request to delete unused images on every datastore. The
+            // datastore `HANGING` never finishes its first request and so gets no more, while the
+            // shared datastore gets one per round.
             let is_done =
                 |all: &Vec<DatastoreId>| all.len() == round + 1 && all.contains(&node::HANGING);
             collected.wait_for(is_done).await.unwrap();
@@ -216,7 +218,8 @@ fn image_tag_and_remove_match_docker_engine() {
 #[test]
 fn client_still_uploading_archive_receives_the_error() {
     with_cell(1, |cell| async move {
-        // The archive is larger than all buffers between client and server.
+        // Make the archive larger than all buffers between client and server, so that the client is
+        // still uploading when the server refuses the request.
         let archive = "x".repeat(32 << 20);
         for (method, path, status) in [
             ("PUT", "/containers/nope/archive?path=/", 404),

@@ -366,7 +366,8 @@ fn invalid_endpoint_settings_use_docker_error_texts() {
         assert_eq!(create_on("drawn", address("172.18.0.9")).await, (400, text.to_owned()));
         let text = "network-scoped alias is supported only for containers in user defined networks";
         assert_eq!(create_on("bridge", json!({"Aliases": ["a"]})).await, (400, text.to_owned()));
-        // The status is 400 because a 404 would make the client pull the image.
+        // A missing network gives 400, because the Docker CLI takes a 404 from container create to
+        // mean a missing image and would pull it.
         assert_eq!(create_on("nope", json!({})).await, (400, "network nope not found".to_owned()));
         assert_eq!(create_on("planned", address("10.5.0.9")).await.0, 201);
         let private = cell.send("/networks/drawn/connect", json!({"Container": "alone"})).await;

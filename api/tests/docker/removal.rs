@@ -40,7 +40,8 @@ fn anonymous_volume_mounted_by_name_outlives_container() {
                 assert_eq!(cell.post("/containers/user/stop").await.status, 204);
                 let removed = http::delete(cell.docker, "/v1.50/containers/user?v=1").await;
                 assert_eq!(removed.status, if auto_remove { 404 } else { 204 });
-                // The anonymous volumes for the image's `VOLUME` instruction were deleted.
+                // Only the volume `name` remains. The anonymous volumes created for the image's
+                // `VOLUME` instruction were deleted with their containers.
                 assert_eq!(volume_names(&cell).await, [name.as_str()], "{host}");
             }
         }

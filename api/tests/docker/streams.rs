@@ -24,7 +24,8 @@ fn docker_run_sequence_receives_all_output_and_exit_code() {
             assert_eq!(attached.status, 101);
             assert!(attached.head.contains("application/vnd.docker.multiplexed-stream"));
             let path = format!("/v1.50/containers/{id}/wait?condition=removed");
-            // The response headers of the wait request arrive before the container starts.
+            // The server must send the wait request's response headers at once, because the client
+            // starts the container only after it has received them.
             let mut wait = http::OpenResponse::send(cell.docker, "POST", &path, &[], "").await;
             assert_eq!(wait.status, 200);
             assert_eq!(cell.post(&format!("/containers/{id}/start")).await.status, 204);
@@ -303,7 +304,7 @@ fn exec_starts_even_if_the_guest_takes_longer_than_the_node_response_timeout() {
         cell.load_busybox().await;
         cell.created("slow1", &["sleep"], json!({})).await;
         cell.post("/containers/slow1/start").await;
-        // Other requests to a node time out after 20 s.
+        // Delay the exec's start beyond 20 s, the timeout that applies to other requests to a node.
         let delay = std::time::Duration::from_secs(21);
         *cell.nodes[0].fake.execs.start_delay.lock().unwrap() = delay;
         let exec = cell.send("/containers/slow1/exec", json!({"Cmd": ["true"]})).await.json();
@@ -330,7 +331,8 @@ fn attach_connection_is_released_when_client_disconnects_before_container_starts
         wait_for_attached(&cell, 1).await;
         drop(open);
         wait_for_attached(&cell, 0).await;
-        // The Docker CLI half-closes the connection immediately if it has no stdin.
+        // A half-closed attach connection must stay attached, because the Docker CLI half-closes
+        // immediately if it has no stdin.
         let mut open = http::attach(cell.docker, &id, "stdout=1&stream=1").await;
         let client = open.stream.get_mut();
         client.shutdown().await.unwrap();
@@ -338,7 +340,8 @@ fn attach_connection_is_released_when_client_disconnects_before_container_starts
         client.set_zero_linger().unwrap();
         drop(open);
         wait_for_attached(&cell, 0).await;
-        // Unread stdin data does not keep the connection open after a reset.
+        // The server must release an attach connection after a TCP reset, even if stdin data from
+        // the client is still unread.
         let id = cell.created("never2", &["cat"], json!({"OpenStdin": true})).await;
         let mut open = http::attach(cell.docker, &id, "stdin=1&stdout=1&stream=1").await;
         let client = open.stream.get_mut();
@@ -424,7 +427,8 @@ fn stats_stream_reports_zeros_until_container_starts() {
         let first: serde_json::Value = serde_json::from_slice(&first).unwrap();
         assert_eq!(first["cpu_stats"]["cpu_usage"]["total_usage"], 0);
         cell.post("/containers/idle1/start").await;
-        // After the start, the stream carries the stats of the run.
+        // Once the container has started, the stats stream that is already open must report its
+        // running process.
         loop {
             let next = stats.chunk().await.unwrap().unwrap();
             let next: serde_json::Value = serde_json::from_slice(&next).unwrap();

@@ -93,7 +93,7 @@ fn info_and_version_report_capacity_and_versions() {
             (&version["ApiVersion"], &version["MinAPIVersion"]),
             (&json!("1.50"), &json!("1.24"))
         );
-        // Testcontainers refuses a server below 1.6.0.
+        // The reported server version must be at least 1.6.0, or Testcontainers refuses the server.
         assert_eq!([&version["Version"], &info["ServerVersion"]], ["28.2.0"; 2]);
         let own = &version["Components"][1];
         assert_eq!([&own["Name"], &own["Version"]], ["berth", env!("CARGO_PKG_VERSION")]);
@@ -152,7 +152,8 @@ async fn http_without_tls(address: std::net::SocketAddr) -> String {
     let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
     stream.write_all(b"GET /_ping HTTP/1.1\r\nhost: d\r\n\r\n").await.unwrap();
     let mut answer = Vec::new();
-    // The listener may close the connection early. Only the bytes received matter.
+    // Ignore read errors: the TLS listener may close the connection early, and the test checks only
+    // the bytes received.
     let _ = stream.read_to_end(&mut answer).await;
     String::from_utf8_lossy(&answer).into_owned()
 }

@@ -7,7 +7,8 @@ use serde_json::json;
 #[test]
 fn client_can_finish_sending_body_of_refused_upload() {
     with_cell(0, |cell| async move {
-        // The body is larger than the socket buffers.
+        // Make the body larger than the socket buffers, so that the client is still uploading when
+        // the server refuses the request.
         let body = "x".repeat(16 << 20);
         for (method, path, status) in [
             ("POST", "/v1.50/no/such/path", 404),

@@ -123,7 +123,8 @@ fn filters_and_prune_use_updated_volume_labels() {
             let labelled = patch(volume, json!({"labels": labels})).await;
             assert_eq!((labelled.status, &labelled.json()["labels"]), (200, &labels));
         };
-        // Docker accepts label keys that are invalid for other `/v1` objects.
+        // Volume labels follow Docker's rules, so a key with a space is accepted although other
+        // `/v1` objects would refuse it.
         label("data", json!({"tier": "1", "kept by": "me"})).await;
         assert_eq!(listed(&cell, json!({"label": ["tier=1"]})).await, ["data"]);
         assert!(listed(&cell, json!({"label": ["app"]})).await.is_empty());
@@ -202,7 +203,8 @@ fn invalid_volume_requests_get_specific_errors() {
         .await;
         let plugin = create_volume(&cell, json!({"Driver": "x"})).await;
         assert_eq!((plugin.status, plugin.message().as_str()), (404, "plugin \"x\" not found"));
-        // The status is 400 because a 404 would make the client pull the image.
+        // On container create, a missing plugin gives 400, because the Docker CLI takes a 404 to
+        // mean a missing image and would pull it.
         container(json!({"VolumeDriver": "x"}), "plugin \"x\" not found").await;
         container(json!({"VolumesFrom": ["nope"]}), "No such container: nope").await;
         container(
@@ -322,8 +324,8 @@ fn volume_allows_one_writer_or_many_readers() {
         assert_eq!((&status["holder"], &status["state"]), (&json!("one"), &json!("ready")));
         assert_eq!((&status["store"], &status["datastore"]), (&json!("default"), &json!("shared")));
         assert_eq!(cell.get("/volumes").await.json()["Volumes"][0].get("Status"), None);
-        // A failed start removes an `AutoRemove` container and its anonymous volumes, because the
-        // client waits for the removal.
+        // A failed start removes an `AutoRemove` container and its anonymous volumes. Otherwise the
+        // Docker CLI, which waits for that removal, would hang.
         assert_eq!(start("once").await.status, 409);
         assert_eq!(cell.get("/containers/once/json").await.status, 404);
         assert_eq!(listed(&cell, json!({"dangling": ["true"]})).await, [""; 0]);
@@ -372,7 +374,8 @@ fn anonymous_volumes_and_their_disks_are_deleted_with_container() {
         let deleted = cell.nodes[0].fake.deleted.lock().unwrap().len();
         assert_eq!(deleted, 3);
 
-        // Inspect omits `UsageData` if the node takes more than a second to answer, so retry.
+        // Volume inspect omits `UsageData` if the node takes more than a second to report the
+        // volume's size, so retry until it is present.
         let mut usage = serde_json::Value::Null;
         while usage.is_null() {
             usage = cell.get("/volumes/kept").await.json()["UsageData"].take();
@@ -411,8 +414,8 @@ fn container_is_placed_with_its_volumes_or_error_lists_volume_locations() {
             "; its volumes are on: v1 on local-1 (host host-1), v2 on local-2 (host host-2)";
         assert!(text.ends_with(locations), "{text}");
 
-        // A new volume in a class-based store is placed on the same datastore as the container's
-        // other volume.
+        // If a volume store allows any datastore of a class, a new volume in it goes to the
+        // datastore that holds the container's other volume.
         let class = StorePlace::Class { class: "local".to_owned(), folder: "any".to_owned() };
         cell.set_store("any", class).await;
         let config = json!({"Options": {"VolumeStore": "any"}});

@@ -23,7 +23,8 @@ fn client_that_follows_event_stream_receives_every_event_in_order() {
             seen.extend(held.map(|event| event.id));
         }
         assert_eq!(seen, ids);
-        // Paged requests return the same events, and the `kind` filter omits all others.
+        // Paged requests return the same placement events as the stream did, and the `kind` filter
+        // omits all other events.
         let query = EventsQuery {
             after: Some(from),
             kind: Some("placement".to_owned()),
@@ -75,14 +76,15 @@ fn event_stream_resumes_from_last_event_id() {
     });
 }
 
-/// Without heartbeats, the client would time out, and would then resume from a revision that is
-/// past retention.
+/// If its filter matches no events, a stream must still send heartbeats with the current revision.
+/// Otherwise the client would time out, and resume from a revision whose events the server has
+/// already discarded.
 #[test]
 fn filtered_stream_sends_heartbeats_with_current_revision() {
     actix_rt::System::new().block_on(async {
         let limits = Limits { heartbeat: Duration::from_millis(50), ..Limits::default() };
-        // The host is large enough for all reservations that are created within their one-second
-        // lifetime.
+        // The test creates one-second reservations in a tight loop. Make the host large enough that
+        // they never fill it.
         let size = Size { cpus: 4000, memory: Bytes::gib(4000) };
         let cell = Cell::start_with(1, size, limits, "127.0.0.1:0").await;
         let client = client(&cell);
@@ -92,7 +94,8 @@ fn filtered_stream_sends_heartbeats_with_current_revision() {
         let from = client.newest().await.unwrap().0;
         let (mut text, mut revisions) = (String::new(), BTreeSet::new());
         while revisions.len() < 3 {
-            // Change the fleet more often than the heartbeat interval.
+            // Change the fleet more often than the heartbeat interval. These changes do not match
+            // the stream's filter, and must not suppress the heartbeats.
             client.reserve(item(1, "x"), Some(1), &NONE).await.unwrap();
             let chunk = tokio::time::timeout(Duration::from_millis(1), open.chunk()).await;
             let Ok(chunk) = chunk else { continue };
@@ -119,7 +122,8 @@ fn event_stream_limit_is_enforced_and_closing_a_stream_frees_a_slot() {
         drop(open);
         let client = client(&cell);
         loop {
-            // The server detects the closed connection only when it has an event to send.
+            // Cause an event, because the server notices that the first stream's connection is
+            // closed only when it tries to send on it.
             client.reserve(item(1, "x"), Some(1), &NONE).await.unwrap();
             let again = http::OpenResponse::send(cell.api, "GET", "/v1/events", &headers, "").await;
             if again.status == 200 {

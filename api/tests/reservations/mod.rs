@@ -124,11 +124,12 @@ fn idempotency_key_creates_at_most_one_reservation() {
         let second = client.reserve(item(500, "web"), None, &keyed).await.unwrap();
         assert_eq!(first.items[0].id, second.items[0].id);
         assert_eq!(client.placements(&ListQuery::default()).await.unwrap().items.len(), 1);
-        // A new cell starts at the first release's feature level. Wait until the level has risen.
+        // The checks below need feature level 2. Wait until the cell has reached it.
         while client.cell().await.unwrap().feature_level < 2 {
             tokio::task::yield_now().await;
         }
-        // A late retry does not recreate a reservation that was released.
+        // Repeating the reserve request with its idempotency key must not recreate the reservation
+        // after it was released.
         let id = first.items[0].id.clone().unwrap();
         let another = berth_model::IdempotencyKey::random(&mut rand::rng());
         let released = WriteOptions { key: Some(another), ..NONE };
@@ -188,7 +189,8 @@ fn rules_support_create_violation_status_replace_and_delete() {
         assert!(
             status.broken.iter().all(|breach| breach.at.as_deref().unwrap().starts_with("host-"))
         );
-        // The rule applies to new placements, and both hosts already have a `web` reservation.
+        // The rule `web-apart` refuses a new `web` reservation, because both hosts already have
+        // one.
         assert_eq!(code(client.reserve(item(100, "web"), None, &NONE).await), "no-room");
         let put = RulePut {
             select,

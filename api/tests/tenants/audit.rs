@@ -15,7 +15,7 @@ fn log(cell: &Cell) -> String {
     files.map(|file| std::fs::read_to_string(file.unwrap().path()).unwrap()).collect()
 }
 
-/// Returns the audit entries for the request id in the response headers `head`.
+/// Returns the audit log entries of the request whose id appears in the response headers `head`.
 fn entries(cell: &Cell, head: &str) -> Vec<AuditEntry> {
     let (log, head) = (log(cell), head.to_ascii_lowercase());
     let id = head.lines().find_map(|line| line.strip_prefix("x-request-id: ")).unwrap();

@@ -16,7 +16,8 @@ const OTHER: &str = "other";
 struct Owner {
     caller: Caller,
     references: References,
-    /// The owner's object names, ids, short ids and labels, longest first.
+    /// The names, ids, short ids and labels of this tenant's objects, longest first. None may
+    /// appear in a response to the other tenant.
     secrets: Vec<String>,
 }
 
@@ -52,7 +53,8 @@ impl Owner {
         let rule = caller.v1("POST /rules", rule("quarantine")).await.expect(201);
         let token = caller.v1("POST /tokens", token("butler", "viewer")).await.expect(201);
         let reservation = caller.v1("POST /placements", placement()).await.expect(201);
-        // Unused objects, which a prune would remove. `busybox` is unused too.
+        // Create unused objects, so that a prune by the other tenant would visibly remove them if
+        // isolation failed. The `busybox` image is unused too.
         caller.create("dormant", json!({"Image": "payroll:1"})).await.expect(201);
         caller.docker("POST /volumes/create", json!({"Name": "attic"})).await.expect(201);
         docker("POST /networks/create", json!({"Name": "sidetrack"})).await;
@@ -91,8 +93,9 @@ impl Owner {
         secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
         references.insert("$any", references.values().flatten().cloned().collect());
         references.insert("$header", vec![OWNER.to_owned()]);
-        // Also try the owner's object names under the other tenant's endpoint, and the other
-        // tenant's object names under the owner's endpoint.
+        // Also try mixed references: the protected tenant's (`OWNER`) object names under the other
+        // tenant's endpoint, and the other tenant's object names under the protected tenant's
+        // endpoint.
         references.get_mut("$endpoint").unwrap().push(OTHER.to_owned());
         for kind in ["$container", "$network"] {
             references.get_mut(kind).unwrap().push(format!("{OWNER}/own"));
@@ -100,16 +103,16 @@ impl Owner {
         Owner { caller, references, secrets }
     }
 
-    /// Returns the owner's names, ids and labels that appear in the response but not in the
-    /// request.
+    /// Returns this tenant's object names, ids and labels that appear in the response but not in
+    /// the request.
     fn leaks(&self, request: &Request, answer: &Response) -> Vec<&str> {
         let (sent, received) = (request.text(), format!("{}{}", answer.head, answer.text()));
         let secrets = self.secrets.iter().map(String::as_str);
         secrets.filter(|secret| received.contains(secret) && !sent.contains(secret)).collect()
     }
 
-    /// Replaces each of the owner's names, ids and labels with a nonexistent value of the same
-    /// form.
+    /// Replaces each of this tenant's object names, ids and labels in `text` with a nonexistent
+    /// value of the same form.
     fn absent(&self, text: &str) -> String {
         let shift = |it: char| match it.to_digit(16) {
             Some(digit) => char::from_digit((digit + 1) % 6 + 10, 16).unwrap(),
@@ -123,8 +126,9 @@ impl Owner {
         })
     }
 
-    /// Repeats the request with nonexistent object names, and describes any difference between the
-    /// two responses.
+    /// Repeats the request with this tenant's object names replaced by nonexistent ones, and
+    /// describes any difference between the two responses. A difference would reveal that the
+    /// objects exist.
     async fn difference(
         &self,
         (cell, caller): (&Cell, &Caller),
@@ -140,8 +144,8 @@ impl Owner {
         (real != absent).then(|| format!("{real}\n  but for an absent object: {absent}"))
     }
 
-    /// Captures the owner's objects in the fleet, and the output and exit state of the owner's
-    /// container on the node.
+    /// Captures this tenant's objects in the fleet, and the output and exit state of its container
+    /// on the node, to detect changes made by the other tenant.
     async fn state(&self, cell: &Cell) -> Vec<String> {
         let exec = format!("GET /exec/{}/json", self.references["$exec"][0]);
         let exec = self.caller.docker(&exec, EMPTY).await.text();
@@ -179,7 +183,8 @@ async fn send(cell: &Cell, caller: &Caller, request: &Request) -> Response {
     if request.route != "POST /containers/create" || answer.status != 201 {
         return answer;
     }
-    // Networks and links are resolved only when the container starts, so start it as well.
+    // Also start the created container, because its references to networks and linked containers
+    // are resolved only at start.
     let id = text(&answer.json()["Id"]);
     let started = caller.start(&id).await;
     caller.docker(&format!("DELETE /containers/{id}?force=1&v=1"), EMPTY).await.expect(204);
@@ -187,7 +192,8 @@ async fn send(cell: &Cell, caller: &Caller, request: &Request) -> Response {
     Response { body: body.into_bytes(), ..started }
 }
 
-/// Returns the status and body, without the members that differ between any two requests.
+/// Returns a response's status and body, without the JSON fields that differ between any two
+/// requests.
 fn comparable(answer: &Response) -> String {
     let body = match serde_json::from_slice(&answer.body) {
         Ok(Value::Object(mut members)) => {
@@ -217,8 +223,9 @@ fn no_route_reveals_or_changes_objects_of_another_tenant() {
         templates.extend(on_own_network);
         let mut requests: Vec<_> =
             templates.iter().flat_map(|template| template.expand(&owner.references)).collect();
-        // First send the requests that name none of the owner's objects, because the tenant's audit
-        // log echoes the tenant's earlier requests.
+        // First send the requests that name none of the protected tenant's objects. The sender's
+        // audit log repeats the names in its earlier requests, so reading that log later would look
+        // like a leak.
         requests.sort_by_cached_key(|request| owner.absent(&request.text()) != request.text());
 
         let before = owner.state(&cell).await;
@@ -244,8 +251,8 @@ fn no_route_reveals_or_changes_objects_of_another_tenant() {
         assert_eq!(owner.state(&cell).await, before);
         other.get("/container-vms/own").await;
 
-        // Positive control: with the owner's token, the checks for leaked names, differing
-        // responses and changed state must all fire.
+        // Positive control: send the requests with the token of the tenant that owns the objects.
+        // The checks for leaked names, differing responses and changed state must then all fire.
         let (mut leaked, mut distinguished) = (BTreeSet::new(), BTreeSet::new());
         let is_read = |it: &&Request| it.line.starts_with("GET") && it.endpoint.is_empty();
         for request in requests.iter().filter(is_read) {

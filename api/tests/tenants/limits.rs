@@ -105,7 +105,7 @@ fn port_range_excludes_other_endpoints_and_confines_owning_endpoint() {
     });
 }
 
-/// The fake node simulates every registry.
+/// The fake node simulates every registry, so the host names used here need not exist.
 #[test]
 fn registry_allow_list_applies_per_endpoint() {
     with_cell(1, |cell| async move {

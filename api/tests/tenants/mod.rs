@@ -80,7 +80,8 @@ fn only_cell_wide_credential_may_select_endpoint_by_header() {
     });
 }
 
-/// Creates a tenant with a running container and one object of every other kind.
+/// Creates a tenant with a running container and one object of every other type that a tenant can
+/// own.
 async fn populated(cell: &Cell, name: &str) -> Caller {
     let tenant = cell.tenant(name).await;
     tenant.docker("POST /networks/create", json!({"Name": "back"})).await.expect(201);
@@ -96,7 +97,8 @@ fn forced_endpoint_deletion_keeps_disks_unless_remove_volumes_is_set() {
     with_networks(1, |cell| async move {
         let (admin, bystander) = (cell.admin().await, populated(&cell, "blue").await);
         for (query, deletes_disks) in [("force=true", false), ("force&remove_volumes", true)] {
-            // The second iteration reuses the deleted endpoint's name.
+            // The second iteration creates a tenant with the name of the endpoint that the first
+            // iteration deleted.
             let red = populated(&cell, "red").await;
             let volume = text(&red.get("/volumes/db").await["id"]).parse().unwrap();
             let force = format!("DELETE /endpoints/red?{query}");

@@ -6,7 +6,8 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-/// The values of each placeholder.
+/// The values to substitute for each placeholder in a request template, such as the name and id for
+/// `$container`.
 pub type References = BTreeMap<&'static str, Vec<String>>;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,7 +23,7 @@ pub struct Request {
 }
 
 impl Request {
-    /// Concatenates the parts of the request that can name an object.
+    /// Concatenates the parts of the request that can contain an object's name or id.
     pub fn text(&self) -> String {
         format!("{} {} {}", self.line, self.endpoint, self.body)
     }
@@ -75,8 +76,8 @@ fn with_placeholders(template: &str, fallback: &'static str) -> String {
     filled.map(|segment| format!("/{segment}")).collect()
 }
 
-/// Queries and bodies of the Docker routes that need them. `own` names the caller's container and
-/// network.
+/// Queries and bodies for the Docker routes that need them. `own` is the name of a container and a
+/// network that belong to the tenant sending the request.
 const DOCKER_INPUTS: &[(&str, &str, &str)] = &[
     ("GET /containers/json", "?all=1&size=1", ""),
     ("GET /containers/json", "?all=1&filters=%7B%22before%22:[%22$container%22]%7D", ""),

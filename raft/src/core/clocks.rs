@@ -19,10 +19,11 @@ use crate::options::ReplicaId;
 /// Clocks that differ by at most this many milliseconds are considered to agree.
 const NEAR_MS: u64 = 60_000;
 
-/// Older samples are ignored, because the peer's clock may have been set since.
+/// Maximum age of a peer's reported wall-clock time. Older reports are ignored, because the peer's
+/// clock may have been set since.
 const SAMPLE_TTL: Duration = Duration::from_secs(10);
 
-/// A wall-clock time, and the moment at which it was sampled.
+/// A wall-clock time, and the local monotonic instant at which it was observed.
 #[derive(Clone, Copy, Debug)]
 struct ClockSample {
     wall_ms: u64,
@@ -86,13 +87,15 @@ impl Clocks {
             return None;
         }
         times.sort_unstable();
-        // With an even number of samples, use the earlier median: a late expiry is recoverable, an
-        // early one is not.
+        // With an even number of clock samples, use the earlier of the two middle times. Tokens and
+        // reservations expire by this time, and expiring them late is recoverable, while expiring
+        // them early is not.
         Some(choose_time(now.wall_ms, times[(times.len() - 1) / 2]))
     }
 }
 
-/// Returns the local time, unless it differs from `theirs` by more than `NEAR_MS`.
+/// Returns the local time `own` if it is within `NEAR_MS` of the reference time `theirs`, and
+/// otherwise `theirs`.
 fn choose_time(own: u64, theirs: u64) -> u64 {
     if theirs.abs_diff(own) <= NEAR_MS { own } else { theirs }
 }
@@ -141,9 +144,10 @@ mod tests {
         assert_eq!(time(NOON + HOUR_MS, &[NOON + HOUR_MS], NOON, 5), 5);
         assert_eq!(time(NOON + 30_000, &[], NOON, 3), 30);
         assert_eq!(time(NOON, &[], 0, 3), 0);
-        // The clock of a non-member is ignored.
+        // The clock of a replica that is not a voter is ignored, so the only voter keeps its own
+        // time.
         assert_eq!(time(NOON + HOUR_MS, &[NOON], NOON, 1), 3600);
-        // An expired sample is ignored.
+        // A peer's clock report that is older than `SAMPLE_TTL` is ignored.
         let at = crate::clock::now();
         let mut clocks = Clocks::new(NOON, at);
         clocks.record_peer_time(2, NOON + HOUR_MS, at);

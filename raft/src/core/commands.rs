@@ -11,10 +11,11 @@ use crate::log::Position;
 use crate::machine::StateMachine;
 use crate::message::{ForwardOutcome, PeerMessage};
 
-/// With this many log writes in flight, commands are held back and batched into the next entry. The
-/// disk is busy anyway, and fewer, larger entries cost less on every replica.
+/// With this many Raft log writes in flight, new commands wait and are batched into the next entry.
+/// The disk is busy anyway, and fewer, larger entries cost less on every replica.
 const WRITES_AHEAD: usize = 2;
-/// This many waiting commands are proposed as an entry even if the disk is busy.
+/// Once this many commands are waiting, they are proposed as one log entry even if earlier log
+/// writes are still in flight.
 const FULL_BATCH_COMMANDS: usize = 512;
 
 impl<M: StateMachine> Core<M> {
@@ -68,8 +69,8 @@ impl<M: StateMachine> Core<M> {
         self.clocks.record_log_timestamp(progress.stamped_ms, self.now.at);
         let commands = pack.commands.iter().cloned().map(Blob).collect();
         let batch = Batch { time_ms: progress.stamped_ms, commands };
-        // raft-rs refuses proposals while too much data is uncommitted. The commands stay queued,
-        // and new commands soon fail with `Full`.
+        // raft-rs refuses proposals while too much data is uncommitted. The commands then stay
+        // queued, and once the queue fills, new commands fail with `Full`.
         if let Err(error) = self.node.propose(Vec::new(), batch.encode()) {
             tracing::debug!(%error, "raft dropped a proposal");
             self.proposals.unpack(pack);
@@ -112,7 +113,8 @@ impl<M: StateMachine> Core<M> {
         for (reply, answer) in answers {
             match reply {
                 ProposalReply::Local(reply) => {
-                    // The caller may have stopped waiting.
+                    // Ignore a send error: the task that made the request may have stopped waiting
+                    // for the answer.
                     let _ = reply.send(answer);
                 }
                 ProposalReply::Remote { peer, request } => {
@@ -129,8 +131,8 @@ impl<M: StateMachine> Core<M> {
                             ForwardOutcome::NotLeader
                         }
                     };
-                    // If the response is lost, the peer reports `Unknown` at the proposal's
-                    // deadline.
+                    // If this response is lost, the peer that forwarded the command reports its
+                    // outcome as `Unknown` at the command's deadline.
                     self.outbox.send(peer, PeerMessage::Proposed { request, outcome });
                 }
             }

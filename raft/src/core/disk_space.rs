@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use crate::options::ReplicaId;
 
-/// Low-space reports older than this are ignored.
+/// Time after which a peer's report of low disk space is ignored, unless the peer repeats it.
 const REPORT_TTL: Duration = Duration::from_secs(10);
 
 /// The replicas that have reported low disk space.

@@ -8,12 +8,12 @@ use raft::StateRole;
 use super::Core;
 use crate::machine::StateMachine;
 
-/// Number of election timeouts for which the leader's disk may stall while the other replicas keep
-/// committing.
+/// Number of election timeouts for which the leader's disk may stall, while the other replicas keep
+/// committing, before the leader transfers leadership.
 const STALL_LIMIT: usize = 2;
 
-/// Measures how long the newest entry on disk has stayed the same while newer entries were
-/// committed.
+/// Detects a stalled local disk: counts the ticks during which the last persisted log index has not
+/// advanced although later entries are committed.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct DiskStall {
     persisted: u64,
@@ -21,7 +21,8 @@ pub(super) struct DiskStall {
 }
 
 impl DiskStall {
-    /// Advances by one tick. Returns `true` once for every `limit` ticks of an uninterrupted stall.
+    /// Records one Raft tick. Returns `true` once for every `limit` consecutive ticks in which the
+    /// disk has stalled.
     fn tick(&mut self, persisted: u64, committed: u64, limit: usize) -> bool {
         if persisted != self.persisted || persisted >= committed {
             *self = DiskStall { persisted, ticks: 0 };

@@ -3,7 +3,8 @@
 //! Guarantees: the same seed gives the same sequence. The random source of raft-rs cannot be seeded,
 //! so this value replaces its timeout before it is used.
 
-/// Generates timeouts in ticks, uniformly between one and two election timeouts.
+/// Generates randomized election timeouts in ticks, uniformly between one and two times the
+/// configured election timeout.
 pub(crate) struct ElectionTimeout {
     state: u64,
 }
@@ -13,7 +14,8 @@ impl ElectionTimeout {
         Self { state: seed }
     }
 
-    /// SplitMix64, by Steele, Lea and Flood.
+    /// Returns the next randomized election timeout in ticks. The generator is SplitMix64, by
+    /// Steele, Lea and Flood.
     pub(crate) fn next_timeout(&mut self, election_ticks: usize) -> usize {
         self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.state;

@@ -14,17 +14,19 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::options::ReplicaId;
 
-/// Number of state hashes retained. The leader may be this many comparisons ahead of or behind this
-/// replica.
+/// Number of state machine hashes retained for detecting divergence. Hashes can be compared as long
+/// as the leader is at most this many hashes ahead of or behind this replica.
 const HASHES_MAX: usize = 64;
 
 #[derive(Default)]
 pub(crate) struct Hashes {
     ours: VecDeque<(u64, u64)>,
     leaders: VecDeque<(u64, u64)>,
-    /// The leader's newest `(index, hash)`, until it has been sent to the followers.
+    /// The leader's newest state machine hash as `(log index, hash)`, until it has been sent to the
+    /// followers.
     pub(crate) unsent: Option<(u64, u64)>,
-    /// The newest index that any replica reported, and each replica's hash at that index.
+    /// The newest log index for which any replica has reported a state machine hash. `reported`
+    /// holds each replica's hash at that index.
     newest: u64,
     reported: BTreeMap<ReplicaId, u64>,
 }
@@ -32,7 +34,8 @@ pub(crate) struct Hashes {
 /// The result of comparing state hashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HashComparison {
-    /// The result is not known, because a hash for the same index is missing.
+    /// The replicas' states cannot be compared yet, because the other side's hash for the same log
+    /// index is missing.
     Open,
     Same,
     Different,
@@ -68,13 +71,14 @@ impl Hashes {
         }
     }
 
-    /// Returns whether every reported hash equals `ours`.
+    /// Returns whether every state machine hash that the replicas reported equals `ours`.
     pub(crate) fn is_undisputed(&self, ours: u64) -> bool {
         self.reported.values().all(|hash| *hash == ours)
     }
 
-    /// Compares the hash of `leader` with the majority's hash. If all reachable voters have
-    /// reported and no hash has a majority, the leader's hash wins.
+    /// Compares the state machine hash of `leader` with the hash that a majority of voters
+    /// reported. If all reachable voters have reported and no hash has a majority, the leader's
+    /// hash counts as correct.
     pub(crate) fn compare_with_majority(
         &self,
         leader: ReplicaId,

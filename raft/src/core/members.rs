@@ -32,8 +32,8 @@ const CAUGHT_UP_ENTRIES: u64 = 64;
 /// When a member is removed, a voter that lags by more than this many entries does not count
 /// towards the remaining quorum.
 const VOTER_LAG_ENTRIES_MAX: u64 = 4096;
-/// A follower responds several times per second. If it is silent for this long, its process or disk
-/// hangs, even if its connection is still up.
+/// Time without a response after which the leader treats a follower as hung, even if its connection
+/// is still up. A healthy follower responds several times per second.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of membership requests in flight to the leader.
 const REQUESTS_MAX: usize = 256;
@@ -50,15 +50,18 @@ pub(crate) struct GroupRequest {
 pub(crate) struct Membership {
     /// The membership as of the last applied entry.
     current: Members,
-    /// A newer membership that another member reported. A replica that was offline may not know the
-    /// current leader, but must accept the leader's connection to catch up. Only the log determines
-    /// the voters.
+    /// A membership newer than `current` that a peer sent. It is used only to allow connections,
+    /// and the log alone determines the voters. A replica that was offline needs it to accept a
+    /// leader that joined in the meantime.
     reported: Members,
-    /// Index of the newest membership change whose commit is durable on a majority of replicas.
+    /// Log index of the newest membership change that a majority of replicas have durably recorded
+    /// as committed.
     confirmed_at: u64,
-    /// Whether this replica has proposed the entry that confirms the current membership change.
+    /// Whether this replica, as leader, has proposed the follow-up log entry that makes followers
+    /// persist the commit of the latest membership change.
     is_confirming: bool,
-    /// Publishes the newest confirmed membership, with the addresses that this replica dials.
+    /// Watch channel for the newest membership that a majority has durably recorded as committed,
+    /// with the addresses at which this replica dials its peers.
     published: watch::Sender<Members>,
     /// Time of each follower's last response.
     last_response: BTreeMap<ReplicaId, Instant>,
@@ -70,7 +73,8 @@ pub(crate) struct Membership {
 }
 
 impl Membership {
-    /// Requests are numbered from `first_request`, which must differ after each restart.
+    /// Membership requests forwarded to the leader are numbered from `first_request`, which must
+    /// differ after each restart.
     pub(crate) fn new(
         current: Members,
         published: watch::Sender<Members>,
@@ -104,8 +108,9 @@ impl Membership {
         self.confirmed_at >= self.current.at
     }
 
-    /// Accepts connections from more replicas before their membership is published, because a
-    /// majority may already need them.
+    /// Adds `addresses` to the published membership, so that this replica accepts connections from
+    /// those replicas before the change that adds them is published. They may already be needed to
+    /// form a majority.
     fn allow_peers(&self, addresses: &BTreeMap<ReplicaId, SocketAddr>) {
         self.published.send_if_modified(|seen| {
             let before = seen.addresses.len();
@@ -116,8 +121,9 @@ impl Membership {
         });
     }
 
-    /// Returns the membership, extended with all known peers and the addresses that this replica
-    /// dials.
+    /// Returns the applied membership, plus the addresses of members that appear only in a newer
+    /// membership reported by a peer. The configured addresses in `peers` override the recorded
+    /// addresses.
     fn with_known_peers(&self, peers: &BTreeMap<ReplicaId, SocketAddr>) -> Members {
         let mut known = self.current.clone();
         if self.reported.at > known.at {
@@ -141,8 +147,8 @@ impl<M: StateMachine> Core<M> {
         self.node.mut_store().applied_members = next.clone();
         self.node.apply_conf_change(&change).map_err(|error| unreadable(error.to_string()))?;
         if !next.learners.is_empty() {
-            // A learner rejects a snapshot whose membership does not include it, so force a new
-            // snapshot.
+            // Force a new snapshot. A new learner may need one to catch up, and it rejects any
+            // snapshot whose membership does not include it.
             self.progress.since_snapshot.entries = self.options.snapshot_every;
         }
         tracing::info!(
@@ -153,9 +159,9 @@ impl<M: StateMachine> Core<M> {
         if self.node.raft.state == StateRole::Leader
             && !self.members.current.voters.contains(&self.options.id)
         {
-            // This replica was elected before its own removal, started by another leader, was
-            // committed. Step down but keep running until a removal notice arrives, because peers
-            // that have not seen the commit may still need this replica's vote.
+            // This leader has just applied its own removal, which an earlier leader proposed before
+            // this replica was elected. Step down, but keep running until a peer sends a removal
+            // notice: peers that have not seen the commit may still need this replica's vote.
             let term = self.node.raft.term;
             self.node.raft.become_follower(term, raft::INVALID_ID);
         }
@@ -184,20 +190,22 @@ impl<M: StateMachine> Core<M> {
 
     /// Sends the current membership to a peer that is looking for a leader.
     pub(super) fn send_members(&self, to: ReplicaId) {
-        // The peer retries if this message is lost.
+        // If this message is lost, the peer asks for the membership again.
         self.outbox.send(to, PeerMessage::Members(Box::new(self.members.current.clone())));
     }
 
     /// Asks peers for the current membership while this replica has no leader. Called on each tick.
     ///
-    /// A replica with a stale membership refuses connections from a leader that joined later.
-    /// Voters answer a pre-vote with their membership. But learners neither send nor receive
-    /// pre-votes, and a learner may have been promoted since. So this asks every peer that the
-    /// replica's pre-votes do not reach.
+    /// A replica with a stale membership refuses connections from a leader that joined later, so it
+    /// must learn the new membership from its peers. Voters send theirs in response to a pre-vote.
+    /// But a learner sends no pre-votes, and none are sent to a peer known as a learner, although
+    /// that peer may have been promoted since. So this function asks every peer that this replica's
+    /// pre-votes do not reach.
     pub(super) fn refresh_members(&mut self) {
         let (raft, members) = (&self.node.raft, &mut self.members);
         let timeout = self.options.election_ticks;
-        // A learner keeps `leader_id` even if that leader has long stopped responding.
+        // Also check the election timer, because raft-rs keeps a learner's `leader_id` even if that
+        // leader has long stopped responding.
         let has_leader = raft.leader_id != raft::INVALID_ID && raft.election_elapsed < timeout;
         if has_leader || members.current.is_empty() {
             members.leaderless_ticks = 0;
@@ -210,7 +218,8 @@ impl<M: StateMachine> Core<M> {
         members.leaderless_ticks = 0;
         for peer in self.outbox.peers() {
             if !(raft.promotable() && raft.prs().conf().voters().contains(peer)) {
-                // A lost request is repeated after the same interval.
+                // If this membership request is lost, it is repeated after another
+                // `LEADERLESS_TIMEOUTS` election timeouts.
                 let request = members.next_request;
                 self.outbox.send(peer, PeerMessage::Group { request, change: None });
                 members.next_request += 1;
@@ -222,7 +231,8 @@ impl<M: StateMachine> Core<M> {
         let Membership { current, reported, .. } = &self.members;
         let is_newer =
             members.at > current.at.max(reported.at) && members.contains(self.options.id);
-        // A replica that is waiting to join gets its membership from a snapshot instead.
+        // Ignore the peer's membership if this replica has none yet. A replica that is waiting to
+        // join gets its first membership from a snapshot.
         if is_newer && !current.is_empty() {
             self.members.reported = members;
             self.link_members();
@@ -230,27 +240,29 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// As leader, proposes the entry that confirms the last membership change, if it is still
-    /// missing.
+    /// As leader, proposes the follow-up log entry that makes followers persist the commit of the
+    /// last membership change, unless it was already proposed.
     fn propose_confirmation(&mut self) {
         if !self.leads() {
             self.members.is_confirming = false;
         } else if !self.members.is_confirmed() && !self.members.is_confirming {
-            // raft-rs refuses proposals during a leadership transfer. The next tick retries.
+            // The proposal fails during a leadership transfer. `is_confirming` then stays false, so
+            // the next tick retries.
             let at = self.members.current.at.to_le_bytes().to_vec();
             self.members.is_confirming = self.node.propose(at, Vec::new()).is_ok();
         }
     }
 
-    /// Handles an applied entry without commands: a new leader's no-op entry, or the confirmation
-    /// of a membership change.
+    /// Handles an applied log entry without commands: a new leader's no-op entry, or the follow-up
+    /// entry which shows that a membership change's commit is durable.
     pub(super) fn apply_confirmation(&mut self, entry: &Entry) {
         if let Ok(at) = entry.context[..].try_into() {
             self.members.confirmed_at = self.members.confirmed_at.max(u64::from_le_bytes(at));
         }
     }
 
-    /// Publishes the membership to watchers once its change is confirmed.
+    /// Publishes the membership to watchers, once a majority of replicas have durably recorded its
+    /// last change as committed.
     pub(super) fn publish_members(&mut self) {
         let Membership { current, published, .. } = &self.members;
         if published.borrow().at != current.at && self.members.is_confirmed() {
@@ -258,17 +270,18 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Handles a connection from a peer. If this replica is waiting to join, it connects back.
+    /// Handles an incoming connection from a peer. If this replica is waiting to join the group, it
+    /// opens its own connection to that peer.
     pub(super) fn on_peer_connected(&self, peer: ReplicaId, address: std::net::SocketAddr) {
         if self.members.current.is_empty() {
             self.outbox.link(peer, address);
         }
     }
 
-    /// Handles a peer's notice that this replica was removed at or before entry `at`. The notice is
-    /// ignored if this replica has since rejoined, or is waiting to join. A learner whose join was
-    /// abandoned may be added again, and a peer that has not seen the addition yet will accept the
-    /// learner a moment later.
+    /// Handles a peer's notice that this replica was removed from the group at or before log index
+    /// `at`. The notice is ignored if this replica has since rejoined, or is waiting to join. In
+    /// the second case, the replica may have been added again after an abandoned join, and the peer
+    /// has just not applied that addition yet.
     pub(super) fn on_removal_notice(&self, at: u64) -> Result<(), LoopExit> {
         let current = &self.members.current;
         let is_current =
@@ -293,12 +306,14 @@ impl<M: StateMachine> Core<M> {
     }
 
     fn has_caught_up(&self, id: ReplicaId) -> bool {
-        // The new member may already be the leader, if it replaces the only other voter.
+        // This replica counts as caught up with itself. That case occurs when a new member replaces
+        // the only other voter and is already the leader.
         id == self.options.id || self.is_within(id, CAUGHT_UP_ENTRIES)
     }
 
-    /// Whether a replica responds, lags by at most `entries`, and has an entry of the current term.
-    /// Without such an entry, the replica may know too little to vote for any candidate.
+    /// Whether replica `id` is responsive, lags the commit index by at most `entries`, and has a
+    /// log entry of the current term. Without such an entry, the replica's state may be too old for
+    /// it to vote for any candidate.
     fn is_within(&self, id: ReplicaId, entries: u64) -> bool {
         let raft = &self.node.raft;
         let keeps_up = |progress: &raft::Progress| {
@@ -353,7 +368,8 @@ impl<M: StateMachine> Core<M> {
         let leader = self.node.raft.leader_id;
         let GroupRequest { change, reply } = group_request;
         if self.leads() {
-            // The caller may have stopped waiting.
+            // Ignore a send error: the task that made the membership request may have stopped
+            // waiting.
             let _ = reply.send(self.grant(change));
             return;
         }
@@ -379,13 +395,14 @@ impl<M: StateMachine> Core<M> {
             self.send_members(from);
         }
         let granted = if self.leads() { self.grant(change) } else { Granted::NoLeader };
-        // The requester retries if the response is lost.
+        // If this response is lost, the peer that forwarded the membership request sends it again.
         self.outbox.send(from, PeerMessage::Granted { request, granted });
     }
 
     pub(super) fn receive_granted(&mut self, request: u64, granted: Granted) {
         if let Some(reply) = self.members.forwarded.remove(&request) {
-            // The caller may have stopped waiting.
+            // Ignore a send error: the task that made the membership request may have stopped
+            // waiting.
             let _ = reply.send(granted);
         }
     }
@@ -400,8 +417,8 @@ impl<M: StateMachine> Core<M> {
             return Granted::Refused(MembershipRefusal::Underway);
         }
         let is_available = |id| match change {
-            // From the next entry on, the remaining voters must form the quorum, so they must be up
-            // to date.
+            // After a removal, the remaining voters must form the quorum for the very next log
+            // entry. So a voter counts as available only if its log is nearly up to date.
             MembershipChange::Remove { .. } => self.is_within(id, VOTER_LAG_ENTRIES_MAX),
             MembershipChange::Add { .. }
             | MembershipChange::Replace { .. }

@@ -83,7 +83,7 @@ pub(crate) enum CoreInput {
         members: Box<Members>,
         outcome: Result<u64, SnapshotError>,
     },
-    /// Old entries were read from disk for a lagging follower.
+    /// Old log entries that a lagging follower needs have been read from disk in the background.
     Fetched(Box<Fetched>),
     SnapshotReceived(Box<ReceivedSnapshot>),
     SnapshotSent {
@@ -113,7 +113,7 @@ pub(crate) struct ReceivedSnapshot {
     pub(crate) accepted: ReplyTo<bool>,
 }
 
-/// A received snapshot, held until raft-rs returns the `Ready` that installs it.
+/// A snapshot received from a peer, held until raft-rs returns the `Ready` that asks to install it.
 struct PendingSnapshot {
     position: Position,
     path: PathBuf,
@@ -130,7 +130,8 @@ pub(crate) struct Core<M> {
     pub(crate) send_snapshot: UnboundedSender<SendSnapshot>,
     pub(crate) writer: LogWriter,
     pub(crate) snapshots: Snapshots,
-    /// The on-disk state, including writes that are still queued for the log writer.
+    /// This replica's persistent Raft state, including changes that are still queued for the log
+    /// writer thread.
     pub(crate) durable: Durable,
     pub(crate) proposals: Proposals<ProposalReply>,
     pub(crate) reads: Reads<ReplyTo<Result<u64, ReadError>>>,
@@ -144,7 +145,7 @@ pub(crate) struct Core<M> {
     pub(crate) election_timeout: ElectionTimeout,
     pub(crate) clocks: Clocks,
     pub(crate) disk_space: DiskSpaceReports,
-    /// Start time of the current turn.
+    /// Time at which the current iteration of the Raft loop started.
     pub(crate) now: Moment,
 }
 
@@ -156,7 +157,7 @@ struct SinceSnapshot {
     commands: u64,
 }
 
-/// The loop's counters and flags.
+/// Counters and flags that the Raft loop keeps between iterations.
 pub(crate) struct LoopProgress {
     pub(crate) applied: u64,
     /// Timestamp of the newest applied entry, in milliseconds.
@@ -180,12 +181,13 @@ pub(crate) struct LoopProgress {
     disk_stall: disk_stall::DiskStall,
     stopping: Option<Instant>,
     next_tick: Option<Instant>,
-    /// Time at which to send this host's status to the peers again.
+    /// Time at which to send this replica's wall-clock time and disk space status to its peers
+    /// again.
     next_host_status: Option<Instant>,
     /// Whether this host's clock differs widely from the peers' clocks.
     wrong_clock: bool,
-    /// Whether peer messages suggest that this replica, which started with an empty disk, has lost
-    /// an earlier disk.
+    /// Whether peer messages suggest that this replica, which started with an empty data directory,
+    /// took part in the group before and has since lost its data.
     may_have_lost_disk: bool,
 }
 
@@ -254,7 +256,8 @@ impl<M: StateMachine> Core<M> {
                 } else {
                     tracing::error!(%reason, "raft replica stopped; the process must exit");
                 }
-                // A send error only means that no task is waiting for the stop reason.
+                // Ignore a send error. It only means that no task is waiting to learn why the
+                // replica stopped.
                 let _ = stopped.send(Some(reason));
             }
             Err(_) => {
@@ -320,12 +323,13 @@ impl<M: StateMachine> Core<M> {
         match input {
             CoreInput::Propose(proposal) => self.take_proposal(proposal),
             CoreInput::Read(read) if planted::is(Bug::StaleRead) => {
-                // The caller may have stopped waiting.
+                // Ignore a send error: the task that requested the read may have stopped waiting.
                 let _ = read.reply.send(Ok(self.progress.applied));
             }
             CoreInput::Read(read) => {
                 if let Some((reply, answer)) = self.reads.submit(read) {
-                    // The caller may have stopped waiting.
+                    // Ignore a send error: the task that requested the read may have stopped
+                    // waiting.
                     let _ = reply.send(answer);
                 }
             }
@@ -389,15 +393,16 @@ impl<M: StateMachine> Core<M> {
         let expired = self.proposals.expire(now);
         self.deliver(expired);
         for (reply, answer) in self.reads.tick(now) {
-            // The caller may have stopped waiting.
+            // Ignore a send error: the task that made the request may have stopped waiting for the
+            // answer.
             let _ = reply.send(answer);
         }
     }
 
     fn tick(&mut self) {
-        // raft-rs picks a random election timeout whenever it resets its election timer, and first
-        // reads the timeout on the next tick. Replace the timeout with the seeded value before
-        // then.
+        // Replace the election timeout with a value from a seeded generator, so that simulations
+        // are reproducible. raft-rs picks its own random timeout whenever it resets its election
+        // timer, but does not read it until the next tick.
         if self.node.raft.election_elapsed == 0 {
             let timeout = self.election_timeout.next_timeout(self.options.election_ticks);
             self.node.raft.set_randomized_election_timeout(timeout);
@@ -406,7 +411,8 @@ impl<M: StateMachine> Core<M> {
         self.refresh_members();
     }
 
-    /// Publishes this turn's changes to the state machine, the metrics and the status watchers.
+    /// Publishes the changes of this Raft loop iteration to the state machine, the metrics and the
+    /// status watchers.
     fn publish(&mut self) {
         self.machine.turned();
         let raft = &self.node.raft;

@@ -74,8 +74,8 @@ impl<M: StateMachine> Core<M> {
                 if kind == MessageType::MsgRequestPreVote {
                     self.send_members(from);
                 }
-                // Send this host's clock and disk status before the vote, so that the next leader
-                // already has a clock sample.
+                // Answer a vote request with this replica's wall-clock time and disk status first,
+                // so that the next leader already has a sample of this replica's clock.
                 let asks_for_vote =
                     matches!(kind, MessageType::MsgRequestPreVote | MessageType::MsgRequestVote);
                 if asks_for_vote {
@@ -102,9 +102,9 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Returns whether this replica may have voted, or acknowledged entries that others lack,
-    /// before losing its disk. If so, it must neither vote nor campaign. This never applies to a
-    /// group that has not committed any entry.
+    /// Returns whether this replica, which started with an empty disk, may have cast votes or
+    /// acknowledged entries with an earlier disk that it lost. If so, it must neither vote nor
+    /// campaign. Always false in a group that has not committed any entry.
     fn may_have_lost_state(&mut self, message: &Message) -> bool {
         if !self.durable.unproven || planted::is(Bug::PromiseForgotten) {
             return false;
@@ -124,7 +124,7 @@ impl<M: StateMachine> Core<M> {
     }
 
     fn send_host_status(&self, to: ReplicaId) {
-        // A lost message is harmless: the status is sent again every second.
+        // A lost message is harmless, because the clock and disk status is sent again every second.
         let message = PeerMessage::Machine {
             wall_ms: self.now.wall_ms,
             low_space: self.disk_space.is_local_low,
@@ -176,8 +176,9 @@ impl<M: StateMachine> Core<M> {
     /// Passes a validated message to raft-rs.
     pub(super) fn step(&mut self, message: Message) -> Result<(), LoopExit> {
         let last = self.node.raft.raft_log.last_index();
-        // A heartbeat's commit index never exceeds the index that this replica acknowledged, so the
-        // log has lost entries. raft-rs would panic here.
+        // A leader's heartbeat never carries a commit index above the index that this replica
+        // acknowledged. If it is beyond the end of the local log, the log has lost entries. Stop
+        // with an error, because raft-rs would panic.
         if message.get_msg_type() == MessageType::MsgHeartbeat
             && message.term >= self.node.raft.term
             && message.commit > last
@@ -206,7 +207,8 @@ impl<M: StateMachine> Core<M> {
             ForwardOutcome::Unknown => Err(ProposeError::Unknown),
             ForwardOutcome::LowSpace => Err(ProposeError::LowSpace),
         };
-        // The proposal is not found if its deadline has already passed.
+        // `take_forwarded` returns `None` if the forwarded command's deadline has passed. The
+        // leader's answer is then dropped.
         let answered = self.proposals.take_forwarded(from, request);
         self.deliver(answered.map(|proposal| (proposal.reply, answer)));
     }
@@ -216,9 +218,10 @@ impl<M: StateMachine> Core<M> {
     pub(super) fn hash_state(&mut self, index: u64) -> Result<(), LoopExit> {
         let hash = self.machine.state_hash();
         if self.node.raft.state == StateRole::Leader {
-            // Broadcast the previous hash without waiting for more reports: a replica that has not
-            // reported by now is far behind or runs an older release. Skip the broadcast if the
-            // reported hashes differ, because lagging replicas may decide the majority.
+            // If the leader's previous state hash is still unsent, broadcast it now: a replica that
+            // has not reported its own hash by now is far behind or runs an older release. Skip the
+            // broadcast if any reported hash differs, because the missing reports could still
+            // outvote the leader.
             let last = self.hashes.unsent.take();
             if let Some(last) = last.filter(|(_, ours)| self.hashes.is_undisputed(*ours)) {
                 self.send_hash(last);
@@ -227,15 +230,16 @@ impl<M: StateMachine> Core<M> {
             self.receive_hash(self.options.id, index, hash)?;
         } else {
             self.hashes.unsent = None;
-            // Losing this message only skips one comparison.
+            // If this message is lost, the leader only misses one check for diverged state.
             self.outbox.send(self.node.raft.leader_id, PeerMessage::OwnHash { index, hash });
         }
         let verdict = self.hashes.record_own(index, hash);
         self.act_on_comparison(index, verdict)
     }
 
-    /// Records a replica's state hash after `index`. Once enough voters have reported, the leader
-    /// broadcasts its hash, or stops if the majority disagrees.
+    /// Records a replica's state machine hash after log `index`. Once enough voters have reported,
+    /// the leader broadcasts its own hash to the followers, or stops itself if the majority has a
+    /// different hash.
     fn receive_hash(&mut self, from: ReplicaId, index: u64, hash: u64) -> Result<(), LoopExit> {
         self.hashes.record_peer(from, index, hash);
         let Some(ours) = self.hashes.unsent else { return Ok(()) };
@@ -254,7 +258,7 @@ impl<M: StateMachine> Core<M> {
 
     fn send_hash(&self, (index, hash): (u64, u64)) {
         for peer in self.outbox.peers() {
-            // Losing this message only skips one comparison.
+            // If this message is lost, the follower only misses one check for diverged state.
             self.outbox.send(peer, PeerMessage::StateHash { index, hash });
         }
     }

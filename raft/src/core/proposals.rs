@@ -46,8 +46,8 @@ struct ProposalWaiter<R> {
 
 struct Proposed<R> {
     at: Position,
-    /// One slot per command, in the order of the responses. A slot becomes `None` when its deadline
-    /// passes.
+    /// The waiting caller of each command in this log entry, in command order. An element becomes
+    /// `None` when that command's deadline passes.
     waiters: Vec<Option<ProposalWaiter<R>>>,
 }
 
@@ -153,8 +153,9 @@ impl<R> Proposals<R> {
         (!pack.commands.is_empty()).then_some(pack)
     }
 
-    /// Records that `pack` was appended to the leader's log at `at`. Returns `Unknown` for the
-    /// overwritten proposals, which an earlier term placed at or after that index.
+    /// Records that the commands in `pack` were appended to the leader's log at `at`. Any commands
+    /// that this replica proposed at or after that index in an earlier term were overwritten.
+    /// Returns `Unknown` responses for them.
     #[must_use]
     pub(crate) fn proposed(&mut self, at: Position, pack: Pack<R>) -> Vec<(R, ProposalAnswer)> {
         let mut overwritten = Vec::new();
@@ -180,8 +181,9 @@ impl<R> Proposals<R> {
         }
     }
 
-    /// Resolves the proposals of the entry applied at `at`. `answers` has one element per command.
-    /// Any other proposal at or before this index was overwritten and gets `Unknown`.
+    /// Returns the responses for the commands of the log entry applied at `at`. `answers` has one
+    /// element per command. Any other command proposed at or before this index was overwritten and
+    /// gets `Unknown`.
     pub(crate) fn applied(
         &mut self,
         at: Position,
@@ -227,8 +229,8 @@ impl<R> Proposals<R> {
         request
     }
 
-    /// Returns a forwarded command to the front of its queue. Use it only if the request was
-    /// definitely not sent.
+    /// Returns a command that was to be forwarded to the leader to the front of its queue. Use it
+    /// only if the message was definitely not sent.
     pub(crate) fn not_sent(&mut self, request: u64) {
         if let Some(forwarded) = self.forwarded.remove(&request) {
             self.requeue_front(forwarded.proposal);
@@ -243,8 +245,8 @@ impl<R> Proposals<R> {
         }
     }
 
-    /// Removes and returns the forwarded proposal with this request ID. Returns `None` unless the
-    /// request is pending at `from`.
+    /// Removes and returns the command that was forwarded with this request ID. Returns `None`
+    /// unless it was forwarded to the replica `from` and still awaits an answer.
     pub(crate) fn take_forwarded(
         &mut self,
         from: ReplicaId,

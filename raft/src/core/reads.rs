@@ -39,7 +39,8 @@ pub(crate) type ReadAnswer = Result<u64, ReadError>;
 pub(crate) struct Reads<R> {
     limit: usize,
     count: usize,
-    /// Prefix that makes request contexts unique across replicas and restarts.
+    /// Prefix of the context bytes that identify each read index request to raft-rs. It makes them
+    /// unique across replicas and restarts.
     prefix: [u8; 16],
     next: u64,
     /// Current timeout of a read index request, in ticks.
@@ -100,14 +101,16 @@ impl<R> Reads<R> {
         applied: u64,
     ) -> Vec<(R, ReadAnswer)> {
         let Some(number) = self.number(context) else { return Vec::new() };
-        // Ignore a response to a request that timed out: its reads were requeued.
+        // Ignore a response to a read index request that timed out, because that request's reads
+        // were requeued for a new request.
         let Some(asked) = self.asked.remove(&number) else { return Vec::new() };
         self.timeout_ticks = (2 * asked.age_ticks).clamp(RETRY_TICKS_MIN, RETRY_TICKS_MAX);
         self.confirmed.entry(index).or_default().extend(asked.reads);
         self.applied(applied)
     }
 
-    /// Returns the confirmed reads whose index is at most `applied`.
+    /// Removes and returns the reads that can be answered: the leader has confirmed their read
+    /// index, and that index is at most `applied`.
     pub(crate) fn applied(&mut self, applied: u64) -> Vec<(R, ReadAnswer)> {
         let mut out = Vec::new();
         while let Some(first) = self.confirmed.first_entry() {
@@ -236,7 +239,8 @@ mod tests {
             due.is_some_and(|(_, context)| !reads.confirmed(context, 5, 9).is_empty())
         });
         assert!(answered.is_some(), "every read request timed out before its response");
-        // The timeout has grown, so the first attempt now succeeds.
+        // The adaptive timeout of read index requests has grown past the response delay, so a new
+        // read now succeeds without a retry.
         reads.submit(read(2));
         let context = reads.start_request().unwrap();
         (0..delay_ticks).for_each(|_| assert_eq!(reads.tick(clock::now()), []));

@@ -29,7 +29,7 @@ impl<M: StateMachine> Core<M> {
         let Some(fetch) = store.fetches.take() else { return };
         let (log, inbox) = (store.log().clone(), self.inbox.clone());
         let work = move || {
-            // The loop may have exited.
+            // Ignore a push error: if the Raft loop has exited, the fetched entries are not needed.
             let _ = inbox.push(CoreInput::Fetched(Box::new(fetch.read(&*log))));
         };
         match self.background.spawn("raft-fetch", Box::new(work)) {
@@ -81,11 +81,11 @@ impl<M: StateMachine> Core<M> {
     }
 
     /// Clears `unproven` (this replica may have lost its disk) once the log has an entry of the
-    /// current term. Such an entry follows the leader's whole log at election time, which includes
-    /// every entry ever committed.
+    /// current term. That entry comes after everything that the leader had when elected, so the log
+    /// then holds every entry ever committed.
     fn update_unproven(&mut self, ready: &Ready) {
-        // The term is 0 if there is no snapshot. A replica waiting to join is also in term 0, hence
-        // the check below.
+        // The snapshot's term is 0 if this `Ready` has no snapshot. A replica that is waiting to
+        // join is in term 0 too, so the check below requires `newest > 0`.
         let snapshot = ready.snapshot().get_metadata().term;
         let newest = ready.entries().last().map_or(snapshot, |entry| entry.term);
         if newest > 0 && newest == self.durable.term {
@@ -113,9 +113,10 @@ impl<M: StateMachine> Core<M> {
                 self.node.on_persist_ready(number);
             }
         } else {
-            // No write is needed or pending, so the acknowledged state is already durable. A change
-            // of only the commit index is saved with the next write, because the leader sends it
-            // again.
+            // No log write is needed or pending, so the state that these messages acknowledge is
+            // already on disk and they can be sent now. If only the commit index changed, it is
+            // saved with the next write. Losing it in a crash is harmless, because the leader sends
+            // it again.
             for (to, message) in messages {
                 self.outbox.send(to, message);
             }
@@ -143,14 +144,14 @@ impl<M: StateMachine> Core<M> {
         outgoing
     }
 
-    /// Queues a snapshot for sending. The outcome is always reported back to the loop, because
-    /// raft-rs sends nothing to that peer until then.
+    /// Queues a snapshot for sending to replica `to`. The transfer's outcome is always reported
+    /// back to the Raft loop, because raft-rs sends nothing else to that replica until then.
     fn queue_snapshot(&self, to: ReplicaId, message: RaftMessage) {
         let path = message.snapshot_position().map(|position| self.snapshots.path(position));
         let Some(path) = path else { return };
         let offer = SendSnapshot::new(to, message, path, self.inbox.clone());
-        // If the network task has exited, the snapshot request is dropped, which reports the
-        // transfer as failed.
+        // Ignore a send error. If the network task has exited, `offer` is dropped, and its
+        // destructor reports the snapshot transfer as failed.
         let _ = self.send_snapshot.send(offer);
     }
 
@@ -180,7 +181,7 @@ impl<M: StateMachine> Core<M> {
         self.machine.applied(applied);
         self.deliver(answers);
         for (reply, answer) in self.reads.applied(applied) {
-            // The caller may have stopped waiting.
+            // Ignore a send error: the task that requested the read may have stopped waiting.
             let _ = reply.send(answer);
         }
         self.maybe_snapshot();
@@ -202,8 +203,8 @@ impl<M: StateMachine> Core<M> {
             return Ok(Vec::new());
         }
         let batch = Batch::decode(&entry.data).map_err(|error| unreadable(error.to_string()))?;
-        // Keep time monotonic: a new leader may have assigned this timestamp before applying an
-        // earlier entry with a later timestamp.
+        // Keep the state machine's time monotonic. A new leader may have timestamped this entry
+        // before it applied an earlier entry that has a later timestamp.
         let time_ms = batch.time_ms.max(self.progress.applied_ms);
         self.progress.applied_ms = time_ms;
         self.clocks.record_log_timestamp(time_ms, self.now.at);
@@ -216,7 +217,7 @@ impl<M: StateMachine> Core<M> {
         let applied = self.progress.applied;
         for state in states {
             for (reply, answer) in self.reads.confirmed(&state.request_ctx, state.index, applied) {
-                // The caller may have stopped waiting.
+                // Ignore a send error: the task that requested the read may have stopped waiting.
                 let _ = reply.send(answer);
             }
         }

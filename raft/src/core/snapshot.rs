@@ -15,9 +15,9 @@ use crate::status::StopReason;
 /// This bounds the log replay at startup.
 const SNAPSHOT_AFTER_BYTES: u64 = 16 << 20;
 const SNAPSHOT_AFTER_COMMANDS: u64 = 1 << 16;
-/// Large snapshots are taken less often, to limit their share of the total work. The next snapshot
-/// requires at least one applied byte, or one applied command, per this many bytes of the last
-/// snapshot.
+/// Makes large snapshots less frequent, to limit their share of the total work. An early snapshot
+/// is due only once the log bytes applied since the last snapshot reach that snapshot's size
+/// divided by this value. `SNAPSHOT_BYTES_PER_COMMAND` does the same for the number of commands.
 const SNAPSHOT_BYTES_PER_LOG_BYTE: u64 = 3;
 const SNAPSHOT_BYTES_PER_COMMAND: u64 = 512;
 
@@ -42,7 +42,7 @@ impl<M: StateMachine> Core<M> {
         let write = move || {
             let outcome = snapshots.write(position, &members, time_ms, &encode());
             let members = Box::new(members);
-            // If the loop has exited, the result is not needed.
+            // Ignore a push error: if the Raft loop has exited, the new snapshot is not needed.
             let _ = own.push(CoreInput::SnapshotMade { position, members, outcome });
         };
         match self.background.spawn("raft-snapshot", Box::new(write)) {
@@ -62,7 +62,8 @@ impl<M: StateMachine> Core<M> {
         outcome: Result<u64, SnapshotError>,
     ) {
         if let Some(task) = self.progress.snapshot_task.take() {
-            // The task has already sent its result, so this returns promptly.
+            // The snapshot thread has already sent its result, so joining it does not block the
+            // Raft loop for long.
             task.join();
         }
         let bytes = match outcome {
@@ -76,7 +77,7 @@ impl<M: StateMachine> Core<M> {
                 return;
             }
         };
-        // A newer snapshot from a peer may have been installed in the meantime.
+        // Ignore this snapshot if a newer one from a peer was installed while it was being written.
         if self.durable.snapshot.is_some_and(|newest| newest.index >= position.index) {
             return;
         }
@@ -119,11 +120,13 @@ impl<M: StateMachine> Core<M> {
     pub(super) fn snapshot_received(&mut self, received: ReceivedSnapshot) -> Result<(), LoopExit> {
         let ReceivedSnapshot { from, message, path, header, bytes, accepted } = received;
         let position = header.position;
-        // Process earlier `Ready` batches first, to keep them separate from the snapshot's.
+        // Process all pending raft-rs `Ready` batches first, so that the `Ready` which installs the
+        // snapshot contains no earlier work.
         self.process_readies()?;
         let is_applied = match message.into_raft(from, self.options.id) {
             Ok(mut message) => {
-                // Take the membership from the header, which was verified together with the data.
+                // Take the membership from the snapshot file's header, which was verified together
+                // with the snapshot data, and not from the Raft message.
                 let conf_state = header.members.conf_state();
                 message.mut_snapshot().mut_metadata().set_conf_state(conf_state);
                 self.progress.incoming = Some(PendingSnapshot { position, path, header, bytes });
@@ -144,7 +147,7 @@ impl<M: StateMachine> Core<M> {
                 "cannot remove an unused snapshot"
             );
         }
-        // The peer may have disconnected.
+        // Ignore a send error: the peer that sent the snapshot may have disconnected.
         let _ = accepted.send(is_applied);
         Ok(())
     }
@@ -171,8 +174,8 @@ impl<M: StateMachine> Core<M> {
         let entries = ready.take_entries();
         let messages = self.to_peer_messages(ready.take_persisted_messages());
         if !self.writer.reset(self.durable.clone(), entries.clone()) {
-            // The write failed and the process is exiting. Do not acknowledge state that is not on
-            // disk.
+            // Resetting the on-disk log to the snapshot failed, and the process is exiting. Do not
+            // acknowledge the snapshot to the leader, because its installation is not durable.
             return Err(LoopExit::Crash);
         }
         self.node.mut_store().reset(&self.durable);
@@ -195,7 +198,7 @@ impl<M: StateMachine> Core<M> {
         let lost = self.proposals.lost_up_to(position.index);
         self.deliver(lost);
         for (reply, answer) in self.reads.applied(position.index) {
-            // The caller may have stopped waiting.
+            // Ignore a send error: the task that requested the read may have stopped waiting.
             let _ = reply.send(answer);
         }
         self.restore_members(header.members);

@@ -53,7 +53,7 @@ impl<M: StateMachine> Core<M> {
         let answers = self.proposals.stop();
         self.deliver(answers);
         for (reply, answer) in self.reads.stop() {
-            // The caller may have stopped waiting.
+            // Ignore a send error: the task that requested the read may have stopped waiting.
             let _ = reply.send(answer);
         }
         self.writer.stop();
@@ -68,7 +68,7 @@ impl<M: StateMachine> Core<M> {
                 self.deliver([(proposal.reply, Err(ProposeError::Stopped))]);
             }
             CoreInput::Read(read) => {
-                // The caller may have stopped waiting.
+                // Ignore a send error: the task that requested the read may have stopped waiting.
                 let _ = read.reply.send(Err(ReadError::Stopped));
             }
             CoreInput::SnapshotMade { position, members, outcome } => {

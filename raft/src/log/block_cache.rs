@@ -8,11 +8,11 @@ use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 thread_local! {
-    /// The log whose block this thread may have cached.
+    /// The Raft log whose data may be in this thread's raft-engine block cache.
     static OWNER: Cell<Option<CacheUser>> = const { Cell::new(None) };
 }
 
-/// Identifies one open log.
+/// Identifies one open Raft log, to track whose data a thread's raft-engine block cache holds.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct CacheUser(u64);
 
@@ -22,8 +22,8 @@ impl CacheUser {
         CacheUser(NEXT.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// Runs an engine call that reads entries, on a temporary thread if this thread's cache belongs
-    /// to another log.
+    /// Runs a raft-engine call that reads entries. Uses a temporary thread if this thread's block
+    /// cache may hold data of another log.
     pub fn read<T: Send>(self, call: impl FnOnce() -> T + Send) -> T {
         if OWNER.get().is_none_or(|owner| owner == self) {
             OWNER.set(Some(self));

@@ -25,8 +25,9 @@ pub(super) fn unreadable<F: FileSystem>(
     LogError::Damaged(format!("{} cannot be read: {detail}", broken.display()))
 }
 
-/// Builds the error for entries that are missing from the log. No append was lost, so the entries
-/// must have been in a rewrite file whose tail raft-engine truncated.
+/// Builds the error for entries that are missing from the log although every write batch is
+/// present. The entries must have been in a raft-engine rewrite file whose tail was truncated, so
+/// the error names the newest such file.
 pub(super) fn missing(directory: &Path, first: u64, last: u64) -> LogError {
     let rewritten = files_of(directory, "rewrite").pop();
     let path = rewritten.as_deref().unwrap_or(directory).display();

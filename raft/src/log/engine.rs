@@ -79,13 +79,15 @@ impl<F: FileSystem + 'static> EngineLog<F> {
         guarded.finish_recovery();
         let record = engine.get(GROUP, WRITTEN_KEY);
         let (secret, written) = match record.as_deref().map(WriteMarker::decode) {
-            // Prefer the write marker and marker prefix stored in the log itself, in case the
-            // `synced` file was lost.
+            // The log itself stores the newest write marker (its count of written batches) and the
+            // markers' secret prefix. Prefer these to the copies in the `synced` file, which may
+            // have been lost.
             Some(Some(stored)) => stored,
             Some(None) => {
                 return Err(LogError::Damaged("its write marker is incomplete".to_owned()));
             }
-            // The log is new, or was written by a release without write markers.
+            // No write marker is stored: the log is new, or was written by a berth release that did
+            // not count its batches.
             None => (secret, WriteMarker::default()),
         };
         if written.batches < synced.batches {
@@ -127,7 +129,8 @@ impl<F: FileSystem + 'static> EngineLog<F> {
         })
     }
 
-    /// Runs a disk write, unless an earlier write failed. Any failure closes the log for good.
+    /// Runs a disk write, unless an earlier write failed. After any failure, the log refuses all
+    /// further writes.
     fn run_write<T, E: Into<Error>>(
         &self,
         verb: &'static str,
@@ -162,8 +165,9 @@ fn config(directory: &Path, options: &Options) -> Config {
     let prefill = options.log_prefill_bytes >= options.log_file_bytes;
     Config {
         dir: directory.to_string_lossy().into_owned(),
-        // In the strictest mode the log could not be opened after a power cut, because recycled
-        // files have stale data after the last batch. `Guarded` performs the strict check instead.
+        // raft-engine's strictest recovery mode could not open the log after a power cut, because
+        // recycled files have stale data after the last batch. So tolerate a corrupt tail here. The
+        // `Guarded` file system layer checks that no synced data is discarded.
         recovery_mode: RecoveryMode::TolerateTailCorruption,
         target_file_size: ReadableSize(options.log_file_bytes),
         purge_threshold: ReadableSize(options.log_purge_bytes),
@@ -175,7 +179,8 @@ fn config(directory: &Path, options: &Options) -> Config {
     }
 }
 
-/// Opens the engine. Catches the panic that raft-engine raises for a gap in the entries.
+/// Opens raft-engine. Catches the panic that raft-engine raises if the stored entries have a gap in
+/// their indexes.
 fn open_engine<F: FileSystem>(
     config: Config,
     files: &Arc<Guarded<F>>,
@@ -195,7 +200,8 @@ fn open_engine<F: FileSystem>(
     }
 }
 
-/// Opens or creates the `synced` file. Returns the secret prefix of the log's write markers, the
+/// Opens or creates the `synced` file, which holds a copy of the newest write marker (the count of
+/// batches written to the log). Returns the secret prefix that identifies markers in log files, the
 /// stored marker (zero for a new file) and a writer.
 fn open_synced_file<F: FileSystem>(
     files: &F,
@@ -253,7 +259,8 @@ impl<F: FileSystem + 'static> LogStore for EngineLog<F> {
             let directory = Path::new(self.engine.path());
             return Err(damage::missing(directory, state.truncated.index + 1, first - 1));
         }
-        // `reset` leaves a sentinel entry of term 0 at the point where it truncated stale entries.
+        // If the last entry has term 0, it is not a Raft entry but the sentinel that `reset` wrote
+        // to truncate stale entries. Exclude it from the log.
         let newest = self.entries(last, last + 1, u64::MAX)?;
         if newest.first().is_some_and(|entry| entry.term == 0) {
             last -= 1;
@@ -280,16 +287,18 @@ impl<F: FileSystem + 'static> LogStore for EngineLog<F> {
         self.run_write("purged", || self.cache.read(|| engine.purge_expired_files()))
     }
 
-    /// Appends a sentinel entry of term 0, which Raft never creates, to truncate stale entries
-    /// after the snapshot. raft-engine's compaction only removes a prefix.
+    /// Discards all entries after a snapshot was installed. raft-engine's compaction only removes a
+    /// prefix of the log, so this truncates the entries after the snapshot by appending a sentinel
+    /// entry of term 0, which Raft never creates.
     ///
-    /// The sentinel is written even if no entry seems stale. Otherwise raft-engine resurrects
-    /// rewritten and later replaced entries at startup, if their replacements are compacted and no
-    /// entry follows.
+    /// The sentinel is written even if no entry seems to follow the snapshot. Otherwise raft-engine
+    /// can resurrect old entries at startup: entries that it copied to a rewrite file and that were
+    /// later overwritten reappear if their replacements are compacted and no entry follows.
     fn reset(&self, state: &Durable) -> Result<(), LogError> {
         let next = state.truncated.index + 1;
         let mut batch = LogBatch::default();
-        // Compact first, so that there is no gap between older entries and the sentinel.
+        // Discard the entries up to the snapshot before appending the sentinel entry. Otherwise
+        // there could be a gap in the indexes between the old entries and the sentinel.
         batch.add_command(GROUP, Command::Compact { index: next });
         let sentinel = Entry { index: next, ..Entry::default() };
         batch.add_entries::<EntryCodec>(GROUP, &[sentinel]).map_err(failed("written"))?;
@@ -302,8 +311,9 @@ impl<F: FileSystem + 'static> LogStore for EngineLog<F> {
         let engine = &self.engine;
         let fetch =
             || engine.fetch_entries_to::<EntryCodec>(GROUP, low, high, Some(max), &mut entries);
-        // No checksum covers a batch's compression flag. If the flag is corrupt, raft-engine fails
-        // to decompress or decode the batch, or panics.
+        // Catch panics, and report them and decoding errors as log damage. No checksum covers a
+        // batch's compression flag, so a corrupt flag makes raft-engine fail to decompress or
+        // decode the batch, or panic.
         let detail = match catch_unwind(AssertUnwindSafe(|| self.cache.read(fetch))) {
             Ok(Ok(_)) => return Ok(entries),
             Ok(Err(Error::Corruption(detail))) => detail,

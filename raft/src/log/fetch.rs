@@ -41,7 +41,8 @@ impl Fetch {
     }
 }
 
-/// The loop's state for background reads of entries.
+/// The Raft loop's state for reading old log entries from disk in the background, for lagging
+/// followers.
 #[derive(Default)]
 pub(crate) struct Fetches {
     requested: RefCell<Option<Fetch>>,
@@ -50,7 +51,8 @@ pub(crate) struct Fetches {
     /// Whether the read in flight may return entries that have since been overwritten.
     is_stale: bool,
     entries: Vec<Entry>,
-    /// Start index and error of a failed read. The error is reported once.
+    /// Start index and error of a failed background read of log entries. Cleared once the error has
+    /// been reported.
     failed: RefCell<Option<(u64, LogError)>>,
 }
 
@@ -85,7 +87,8 @@ impl Fetches {
         self.requested.get_mut().take()
     }
 
-    /// Stores the result of a read. The caller must pass the returned context to raft-rs.
+    /// Stores the log entries from a finished background read. The caller must pass the returned
+    /// context to raft-rs, so that it requests the entries again.
     pub(crate) fn put(&mut self, fetched: Fetched) -> GetEntriesContext {
         self.in_flight.set(false);
         match fetched.entries {

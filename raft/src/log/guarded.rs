@@ -26,19 +26,22 @@ pub(super) struct Guarded<F: FileSystem> {
     state: Arc<GuardState>,
 }
 
-/// The state that all guarded files share.
+/// State shared by all log files that were opened through one [`Guarded`] file system.
 struct GuardState {
     directory: PathBuf,
     secret: MarkerSecret,
-    /// Lower bound on the number of batches that were synced when the log was opened.
+    /// Number of write batches known to have been synced before the log was opened. The true number
+    /// may be higher.
     synced: u64,
-    /// Whether recovery has finished. A file opened after that is being recycled.
+    /// Whether raft-engine has finished reading its files at startup. Any existing file that it
+    /// opens after that is an old log file being reused.
     is_recovered: AtomicBool,
     ended: AtomicBool,
     observations: Mutex<GuardObservations>,
 }
 
-/// Errors and accesses recorded during file operations.
+/// Details that file operations record for later error messages: the first sync failure, any damage
+/// found, and the file read last.
 #[derive(Default)]
 struct GuardObservations {
     failure: Option<io::Error>,
@@ -65,7 +68,7 @@ impl<F: FileSystem> Guarded<F> {
         Self { files, state: Arc::new(state) }
     }
 
-    /// Marks the end of recovery.
+    /// Records that raft-engine has finished reading its files at startup.
     pub(super) fn finish_recovery(&self) {
         self.state.is_recovered.store(true, Ordering::Release);
     }
@@ -75,7 +78,7 @@ impl<F: FileSystem> Guarded<F> {
         self.state.ended.load(Ordering::Acquire)
     }
 
-    /// Discards all further writes.
+    /// Closes the log for writes. Later writes report success to raft-engine but do nothing.
     pub(super) fn end(&self) {
         self.state.ended.store(true, Ordering::Release);
     }
@@ -133,8 +136,9 @@ impl<F: FileSystem> FileSystem for Guarded<F> {
         let path = path.as_ref();
         let file = self.guard(path, self.files.open(path, permission)?);
         file.check_header()?;
-        // During recovery, raft-engine opens only the newest file of each kind for writing. It has
-        // already locked the directory.
+        // During recovery at startup, sync any data that an earlier process left only in the page
+        // cache. In that phase raft-engine opens only the newest append file and the newest rewrite
+        // file for writing, and it has already locked the directory against other processes.
         if permission == Permission::ReadWrite && !self.state.is_recovered.load(Ordering::Acquire) {
             file.rewrite_if_unsynced()?;
         }
@@ -168,7 +172,8 @@ pub(super) struct GuardedFile<F: FileSystem> {
 }
 
 impl<F: FileSystem> Handle for GuardedFile<F> {
-    /// Only recovery truncates through the file handle. Normal writes truncate through the writer.
+    /// Refuses to truncate data that is known to have been synced. raft-engine calls this method
+    /// only during recovery at startup. In normal operation it truncates through the file's writer.
     fn truncate(&self, offset: usize) -> io::Result<()> {
         if let Some(damage) = self.damage_after(offset)? {
             return Err(self.refuse(damage));
@@ -213,9 +218,10 @@ impl<F: FileSystem> GuardedFile<F> {
 
     /// Rewrites and syncs a file whose data may exist only in the page cache.
     ///
-    /// That happens if a process dies between a write and its sync, or if a sync fails: the kernel
-    /// then marks the pages clean and later syncs succeed. The data would be read and acknowledged
-    /// to peers, and then lost in a power cut.
+    /// That happens if a process dies between a write and its sync. It also happens if a sync
+    /// fails, because the kernel then marks the pages clean and later syncs succeed without writing
+    /// them. Without the rewrite, the replica would read the data, acknowledge it to peers, and
+    /// then lose it in a power cut.
     fn rewrite_if_unsynced(&self) -> io::Result<()> {
         let bytes = self.read(&self.file)?;
         let newest = WriteMarker::newest(&bytes, self.state.secret);
@@ -227,9 +233,10 @@ impl<F: FileSystem> GuardedFile<F> {
         self.file.sync()
     }
 
-    /// Returns whether a write to this file can only be the file header. During recovery,
-    /// raft-engine writes only the header of an append file that is new or has a torn header.
-    /// Unlike later headers, this header is not synced by raft-engine.
+    /// Returns whether a write to this log file must be its header, which raft-engine will not
+    /// sync. That is the case for an append file during recovery at startup, when raft-engine
+    /// writes only the header of a file that is new or has a torn header. It does sync the headers
+    /// that it writes later.
     fn is_writing_header(&self) -> bool {
         self.is_append_file() && !self.state.is_recovered.load(Ordering::Acquire)
     }
@@ -244,9 +251,10 @@ impl<F: FileSystem> GuardedFile<F> {
         io::Error::new(io::ErrorKind::InvalidData, "damaged")
     }
 
-    /// Describes the damage if there is evidence that the bytes from `offset` on were synced.
-    /// Rewrite files offer no such evidence, because they are synced in larger steps. Their losses
-    /// are detected later, as missing entries.
+    /// Describes the damage if there is evidence that this file's bytes from `offset` on, which
+    /// raft-engine wants to truncate, had been synced. raft-engine's rewrite files offer no such
+    /// evidence, because they are not synced after every batch. Data lost from them is detected
+    /// later, as missing log entries.
     fn damage_after(&self, offset: usize) -> io::Result<Option<String>> {
         if !self.is_append_file() {
             return Ok(None);
@@ -259,8 +267,9 @@ impl<F: FileSystem> GuardedFile<F> {
             readable = self.newest_batch_in_other_files()?;
         }
         let started = WriteMarker::newest(truncated, secret);
-        // A file's header is synced before its first batch starts, and the whole file is synced
-        // before the next file is created.
+        // Normally the newest batch found in the truncated bytes may be a torn write. It counts as
+        // synced if the unreadable part is the file's header, which is synced before the first
+        // batch, or if a next file exists, which is created only after this file is fully synced.
         let is_fully_synced = offset == 0 || self.next_path().is_some_and(|next| next.exists());
         let proven_synced = if is_fully_synced { started } else { started.saturating_sub(1) };
         let synced = self.state.synced.max(proven_synced);
@@ -280,8 +289,9 @@ impl<F: FileSystem> GuardedFile<F> {
         Some(self.path.with_file_name(format!("{:016}.raftlog", number + 1)))
     }
 
-    /// Returns the newest batch number in the other log files, for use when this file has no
-    /// complete batch. Old files that await recycling do not affect the maximum.
+    /// Returns the highest write batch number found in the other log files, for use when this file
+    /// has no complete batch. Old files that await reuse hold only lower numbers, so they need not
+    /// be excluded.
     fn newest_batch_in_other_files(&self) -> io::Result<u64> {
         let mut newest = 0;
         for entry in fs::read_dir(&self.state.directory)? {

@@ -29,7 +29,8 @@ struct MemoryLogContent {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failing {
     Nothing,
-    /// The write is stored, and only the sync reports an error.
+    /// The write's data is stored completely, but the write still returns an error, as if only its
+    /// sync had failed.
     Everything,
 }
 
@@ -39,7 +40,7 @@ impl MemoryLog {
         self.content().failing = Some(outcome);
     }
 
-    /// Cancels a pending injected failure.
+    /// Cancels a write failure that `fail_once` has scheduled.
     pub fn mend(&self) {
         self.content().failing = None;
     }

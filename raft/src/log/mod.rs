@@ -30,14 +30,14 @@ use crate::options::ReplicaId;
 
 const FORMAT: Format = Format(0x5201);
 const VERSION: u16 = 2;
-/// Version of the state record while `unproven` is set, meaning that the replica may have lost its
-/// disk. The layout is unchanged, but an older release must reject the record rather than ignore
-/// the flag.
+/// Format version with which the [`Durable`] record is written while its `unproven` flag is set,
+/// meaning that the replica may have lost its disk. The layout is the same as in version 2, but the
+/// higher number makes an older release reject the record instead of ignoring the flag.
 const VERSION_UNPROVEN: u16 = 3;
 const LIMIT: usize = 1 << 20;
 
-/// The position after which the log of a group's initial members starts. No replica stores an entry
-/// at this position.
+/// The index and term at which a new Raft group's log begins. The first real entry follows it, and
+/// no replica stores an entry at this position.
 pub(crate) const FOUNDING: Position = Position { index: 1, term: 1 };
 
 /// A position in the Raft log.
@@ -51,7 +51,8 @@ pub struct Position {
 /// must never change. The record is small, so it is always written whole.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Durable {
-    /// The cell and replica that own this log, to detect mixed-up data directories.
+    /// The cell that owns this log. Together with the replica id below, it detects a data directory
+    /// that belongs to another cell or replica.
     pub cell: String,
     pub replica: ReplicaId,
     /// The membership as of the snapshot, or of the start of the log. A restart begins with it and
@@ -64,9 +65,9 @@ pub struct Durable {
     pub truncated: Position,
     /// The snapshot to restore at startup.
     pub snapshot: Option<Position>,
-    /// Whether the log started empty and has not yet received all the entries that some leader had
-    /// when elected. Until then, the replica may be a former member that lost its votes and
-    /// acknowledged entries with its disk.
+    /// Whether this replica started with an empty log and has not yet caught up with everything
+    /// that some leader had when elected. Until then, it may be a former member that lost its disk,
+    /// and with it the record of its votes and acknowledged entries.
     #[serde(skip)]
     pub unproven: bool,
 }
@@ -96,7 +97,8 @@ pub enum LogError {
 /// Persistent storage for the Raft log. Every write is durable when the call returns. One thread
 /// writes, and another may read concurrently.
 pub trait LogStore: Send + Sync + 'static {
-    /// Returns the state and the last entry's index as of opening the log, or `None` for a new log.
+    /// Returns the persistent Raft state and the last entry's index as they were when the log was
+    /// opened, or `None` for a new log.
     fn load(&self) -> Result<Option<(Durable, u64)>, LogError>;
 
     /// Atomically writes the state and consecutive entries. The entries replace all existing

@@ -22,8 +22,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Interval between backup checks and between retries. Also the timeout for confirming that this
-/// replica's state is current.
+/// Interval between checks of whether a backup is due, and between retries of a failed backup. Also
+/// the timeout for confirming that this replica's state is up to date.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Tolerated clock skew between replicas, in milliseconds.
@@ -43,8 +43,8 @@ pub(super) async fn run(
     // Timestamp of the newest backup seen so far.
     let mut last = None;
     loop {
-        // Confirm that the state is current: a replica may know the leader and still be days
-        // behind.
+        // Back up the fleet only after confirming that it is up to date. A replica may know the
+        // leader and still be days behind.
         let fleet = reader.newest(CHECK_INTERVAL).await.is_ok().then(|| reader.fleet());
         let (options, counts) = (Arc::clone(&options), metrics.clone());
         let turn = turn_of(id, &members.borrow());
@@ -55,8 +55,9 @@ pub(super) async fn run(
         let newest_taken = loop {
             match tokio::time::timeout(CHECK_INTERVAL, &mut check_task).await {
                 Ok(newest_taken) => break newest_taken,
-                // Keep the age metric current: a network directory can hang for as long as its
-                // server is down.
+                // The backup check is still running. Update the metric for the newest backup's age
+                // meanwhile, because a network directory can hang for as long as its server is
+                // down.
                 Err(_) => report_age(&metrics, last, clock::wall()),
             }
         };
@@ -76,7 +77,8 @@ fn report_age(metrics: &BackupMetrics, newest: Option<Timestamp>, now: Timestamp
     metrics.newest_timestamp_seconds.set(i64::try_from(seconds).unwrap_or(i64::MAX));
 }
 
-/// Returns this replica's position among the replicas, and the number of replicas.
+/// Returns this replica's position among the replicas and the number of replicas, from which the
+/// replicas take turns at writing backups.
 fn turn_of(id: ReplicaId, members: &Members) -> (usize, usize) {
     let position = members.addresses.keys().position(|member| *member == id);
     (position.unwrap_or(0), members.addresses.len().max(1))
@@ -102,8 +104,8 @@ fn check_backups(
     list(directory, cell).map_or(before, |backups| newest(&backups, now))
 }
 
-/// Writes a backup if one is due, and removes expired backups. Without a `fleet`, it only creates
-/// and lists the directory.
+/// Writes a backup if one is due, and removes expired backups. If `fleet` is `None`, only creates
+/// and lists the backup directory.
 fn maintain(
     options: &BackupOptions,
     cell: CellId,
@@ -241,8 +243,8 @@ mod tests {
         assert_eq!(metrics.written.get(), written + 1);
         fs::remove_file(options.directory.join(&ahead)).unwrap();
 
-        // Two partial files: an old file from a killed replica, and a file that another replica may
-        // still be writing.
+        // Create two partial backup files: an old file left by a killed replica, and a recent file
+        // that another replica may still be writing.
         let write_partial = |hours: u64, index| {
             let taken = Timestamp(1_700_006_400_000 + hours * HOUR);
             let name = schedule::draft(&schedule::name(cell, taken, index));
@@ -272,7 +274,7 @@ mod tests {
         for hours in [0, 1] {
             fs::write(directory.join(schedule::name(cell, at(hours), 5)), b"whole").unwrap();
         }
-        // A directory blocks the path of the next backup's temporary file.
+        // Make the next backup fail, by creating a directory at the path of its temporary file.
         let draft = schedule::draft(&schedule::name(cell, at(4), fleet.index()));
         fs::create_dir(directory.join(draft)).unwrap();
         let check =

@@ -18,14 +18,15 @@ pub(super) async fn run(
     mut published: PublishedState,
     proposer: Proposer,
 ) {
-    // A new cell starts at this replica's feature level. See `docs/replicas.md` for the requirement
-    // on the other replicas.
+    // A new cell starts at the newest feature level that this binary supports. `docs/replicas.md`
+    // states what that requires of the other replicas.
     let level = FeatureLevel::NEWEST;
     let command = CommandBody::FoundCell { bootstrap: bootstrap_command(cell, options), level };
     loop {
-        // Read the leadership state before the fleet, because a new leader publishes its fleet
-        // first. The bootstrap command must never be proposed in an existing cell, because older
-        // replicas cannot decode it.
+        // Read the leadership state before the fleet. A new leader publishes its fleet before its
+        // leadership, so in this order a leader always sees whether the cell already exists. The
+        // bootstrap command must never be proposed in an existing cell, because older replicas
+        // cannot decode it.
         let is_leader = published.reign.borrow_and_update().is_ours();
         if published.fleet.borrow_and_update().cell().is_some() {
             return;
@@ -50,8 +51,8 @@ pub(super) async fn run(
     }
 }
 
-/// Builds the bootstrap command. Each replica generates its own random ids, and the first command
-/// to be applied wins.
+/// Builds the command that creates the cell. Each replica generates different random ids for it,
+/// and only the first such command in the Raft log takes effect.
 fn bootstrap_command(cell: CellId, options: BootstrapOptions) -> Bootstrap {
     let mut rng = rand::rng();
     Bootstrap {

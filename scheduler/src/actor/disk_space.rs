@@ -10,8 +10,8 @@ use berth_raft::ReplicaHandle;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Interval between free space checks. A replica writes far less in this time than any sensible
-/// low-water mark.
+/// Interval between checks of the free space on the Raft log's disk. In this time a replica writes
+/// far less than any sensible low-water mark, so the disk cannot fill up unnoticed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Monitors the free disk space until the task is aborted.
@@ -28,7 +28,7 @@ pub(super) async fn run(
     loop {
         interval.tick().await;
         let path = directory.clone();
-        // Probe on a blocking thread, so that a hung disk stalls only this task.
+        // Read the free disk space on a blocking thread, so that a hung disk stalls only this task.
         let free = match tokio::task::spawn_blocking(move || probe(&path)).await {
             Ok(Ok(free)) => free,
             Ok(Err(error)) => {

@@ -48,7 +48,8 @@ pub struct Request {
     /// Timeout, measured from submission. A command that is not in the log by then is never
     /// applied.
     pub deadline: Duration,
-    /// Precondition: the command is applied only if the object was last changed at the given index.
+    /// Precondition for optimistic concurrency: the command is applied only if its target object
+    /// was last changed at the given Raft log index.
     pub condition: Option<Condition>,
     pub body: CommandBody,
 }
@@ -130,11 +131,11 @@ struct SchedulerShared {
     usage: watch::Receiver<Usage>,
     metrics: SchedulerMetrics,
     nodes_address: SocketAddr,
-    /// The background tasks, or `None` after shutdown.
+    /// The scheduler's background tasks, or `None` after shutdown.
     running: Mutex<Option<SchedulerTasks>>,
 }
 
-/// The components that `start` created.
+/// The components from which `start` assembles a [`Scheduler`].
 pub(super) struct SchedulerParts {
     pub cell: CellId,
     pub replica: ReplicaHandle,
@@ -201,8 +202,8 @@ impl Scheduler {
     ) -> Result<Accepted, SubmitError> {
         let (key, deadline) = match request.key {
             Some(key) => (key, request.deadline),
-            // Cap the deadline, because the fleet forgets a generated idempotency key soon after
-            // `TRANSIENT`.
+            // Cap the request's deadline at `TRANSIENT`. The fleet forgets a generated idempotency
+            // key soon after that time, so a later retry could apply the command twice.
             None => (transient_key(), request.deadline.min(fleet::TRANSIENT)),
         };
         let readable = self.shared.published.fleet.borrow().check_level(request.body.level());
@@ -218,8 +219,8 @@ impl Scheduler {
             condition: request.condition,
             body: request.body,
         };
-        // Latest deadline, in leader time, of an attempt whose outcome is unknown. The attempt may
-        // be applied until then.
+        // Latest deadline, on the leader's clock, of any earlier attempt to commit this command
+        // whose outcome is unknown. Until that time, such an attempt may still be applied.
         let mut pending_until: Option<Timestamp> = None;
         loop {
             let left = deadline.saturating_sub(started.elapsed());
@@ -243,9 +244,10 @@ impl Scheduler {
                         published.map_err(|_| SubmitError::Unknown)?;
                         return Ok(Accepted { revision: self.revision(applied.index), change });
                     }
-                    // The deadline passed by the leader's clock but not by the local clock, so the
-                    // clocks differ. Retry: this command has updated the fleet's time to the
-                    // leader's, and the next deadline is based on that time.
+                    // The deadline has passed on the leader's clock but not on the local clock, so
+                    // the clocks differ. Retry: applying the rejected command set the fleet's time
+                    // to the leader's clock, and the next attempt's deadline is computed from the
+                    // fleet's time.
                     Err(Rejection::DeadlinePassed) if !left.is_zero() => {
                         SubmitError::Rejected(Rejection::DeadlinePassed)
                     }
@@ -253,13 +255,15 @@ impl Scheduler {
                         if self.has_expired(pending_until, applied.index, left).await {
                             return Err(SubmitError::Rejected(rejection));
                         }
-                        // This attempt was rejected, but an earlier attempt may still be applied.
+                        // This attempt to commit the command was rejected, but an earlier attempt
+                        // with an unknown outcome may still be applied.
                         SubmitError::Unknown
                     }
                 },
                 Err(ProposeError::Full) if in_doubt => SubmitError::Unknown,
                 Err(ProposeError::Full) => return Err(SubmitError::Full),
-                // Retry: the next leader may have enough disk space.
+                // An earlier attempt's outcome is unknown, so keep retrying. The next leader may
+                // have enough disk space.
                 Err(ProposeError::LowSpace) if in_doubt => SubmitError::Unknown,
                 Err(ProposeError::LowSpace) => return Err(SubmitError::LowSpace),
                 Err(ProposeError::TooLarge) => return Err(SubmitError::TooLarge),
@@ -279,8 +283,9 @@ impl Scheduler {
         }
     }
 
-    /// Returns whether an attempt with the deadline `pending_until` can never be applied after
-    /// `index`.
+    /// Returns whether an earlier commit attempt with the deadline `pending_until` can no longer be
+    /// applied, because the fleet's time at log `index` is past that deadline. True if there was no
+    /// such attempt.
     async fn has_expired(
         &self,
         pending_until: Option<Timestamp>,
@@ -292,8 +297,8 @@ impl Scheduler {
         published.is_ok() && self.shared.published.fleet.borrow().time() > pending_until
     }
 
-    /// Returns the time `left` from now, based on the later of the local wall clock and the
-    /// leader's last timestamp.
+    /// Estimates the leader's time after a further `left`, starting from the later of the local
+    /// wall clock and the leader's last timestamp.
     fn in_leader_time(&self, left: Duration) -> Timestamp {
         let now = self.shared.published.fleet.borrow().time().max(clock::wall());
         Timestamp(now.0.saturating_add(u64::try_from(left.as_millis()).unwrap_or(u64::MAX)))
@@ -308,8 +313,8 @@ impl Scheduler {
     pub async fn read(&self, consistency: Consistency) -> Result<Reading, ReadError> {
         match consistency {
             Consistency::Stale => {
-                // Get the age before the fleet, so that the age is an upper bound for the fleet
-                // that is returned.
+                // Read the staleness bound before the fleet. The fleet can only become newer in
+                // between, so the bound also holds for the fleet that is returned.
                 let age = self.shared.reader.age();
                 let index = *self.shared.published.applied.borrow();
                 let fleet = Arc::clone(&self.shared.published.fleet.borrow());
@@ -338,8 +343,8 @@ impl Scheduler {
         self.shared.placers.place(request).await
     }
 
-    /// Dry-runs a placement against the free capacity in `fleet`. On failure, returns an
-    /// explanation with the reasons of up to `hosts` hosts. Supports queries that
+    /// Dry-runs a placement against the free capacity in `fleet`. If no host fits, returns an
+    /// explanation that lists the refusal reasons of up to `hosts` hosts. Supports queries that
     /// [`Scheduler::place`] cannot express, such as a query with an image.
     pub fn explain(
         &self,
@@ -359,9 +364,9 @@ impl Scheduler {
         answering.await.map_err(|_| ReadError::Stopped)
     }
 
-    /// Computes migration advice for a cluster on a blocking thread, without changing anything.
-    /// Only the leader has usage measurements. Other replicas use reserved resources instead, and
-    /// the advice states that.
+    /// Computes recommended VM migrations for a cluster on a blocking thread, without changing
+    /// anything. Only the leader has usage measurements. Other replicas use the VMs' reserved
+    /// resources instead, and mark the result accordingly.
     pub async fn advice(&self, cluster: ClusterId) -> Result<Option<Advice>, ReadError> {
         let fleet = Arc::clone(&self.shared.published.fleet.borrow());
         let (usage, now) = (self.shared.usage.borrow().clone(), clock::wall().max(fleet.time()));
@@ -469,8 +474,9 @@ impl Scheduler {
     }
 }
 
-/// Generates an idempotency key for a request that has none. Keys count up from a random base, so
-/// that a batch of commands changes few nodes of the fleet's persistent maps.
+/// Generates an idempotency key for a request that has none. Keys count up from a random base.
+/// Consecutive keys are then adjacent in the fleet's persistent tree maps, so a batch of commands
+/// copies few tree nodes.
 fn transient_key() -> IdempotencyKey {
     static FIRST: LazyLock<IdempotencyKey> =
         LazyLock::new(|| IdempotencyKey::fleeting(&mut rand::rng()));

@@ -17,8 +17,8 @@ use tokio::net::{TcpListener, TcpStream};
 
 const HANDSHAKES: usize = 512;
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Delay after a failed accept. If file descriptors run out, accept fails immediately and would
-/// otherwise spin.
+/// Delay after a failed `accept` on the node listener. If file descriptors run out, `accept` fails
+/// immediately and the loop would otherwise spin.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// The dependencies needed to turn a node's connection into a session.
@@ -28,7 +28,7 @@ pub(super) struct ListenerContext {
     pub session: NodeSessionContext,
 }
 
-/// The reason why a connection failed to register.
+/// The reason why a node's connection failed to register with this scheduler.
 #[derive(Debug, thiserror::Error)]
 enum RegistrationError {
     #[error("connection failed")]
@@ -67,7 +67,8 @@ pub(super) async fn run(
             context.session.metrics.handshakes_failed.inc();
             continue;
         };
-        // Deregister the socket from this runtime, so that the session's thread can drive it.
+        // Deregister the socket from this tokio runtime, so that the runtime on the node session's
+        // thread can take it over.
         let Ok(tcp) = tcp.into_std() else { continue };
         let context = context.clone();
         let spawned = arbiter.spawn(async move {
@@ -97,7 +98,8 @@ async fn accept_node(
         identity.id.parse().map_err(|_| RegistrationError::NotAHost(identity.id.clone()))?;
     let first = tokio::time::timeout(REGISTER_TIMEOUT, link.receive::<FromNode>()).await;
     match first.map_err(|_| RegistrationError::TimedOut)?? {
-        // Ignore the assignment that the node holds: each session starts with a full assignment.
+        // Ignore `held`, the version of the VM assignment that the node already has. Every session
+        // starts by sending the full assignment.
         Some(FromNode::Register { facts, held: _ }) => {
             NodeSession::open(host, link, *facts, context.session.clone());
             Ok(())

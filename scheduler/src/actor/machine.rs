@@ -29,8 +29,8 @@ pub use crate::compat::in_actor_machine::*;
 pub enum Leadership {
     /// This replica is the leader and has applied everything that earlier leaders committed.
     Ours { term: u64 },
-    /// Another replica is the leader, there is no leader, or this replica has yet to apply its
-    /// predecessors' entries.
+    /// Another replica is the leader, there is no leader, or this replica was elected but has not
+    /// applied all entries of earlier leaders yet.
     Other { leader: Option<ReplicaId> },
 }
 
@@ -53,7 +53,8 @@ impl Leadership {
     }
 }
 
-/// The values that the state machine publishes.
+/// Watch channels through which the Raft state machine publishes the fleet and related state to the
+/// rest of the process.
 #[derive(Clone, Debug)]
 pub struct PublishedState {
     pub fleet: watch::Receiver<Arc<Fleet>>,
@@ -64,7 +65,8 @@ pub struct PublishedState {
     pub reign: watch::Receiver<Leadership>,
     /// The cell's certificate revocations, which rarely change.
     pub revoked: watch::Receiver<Arc<Revocations>>,
-    /// The callers that currently wait for a fleet.
+    /// Counts the callers that are waiting for a new fleet state. While there are any, every change
+    /// is published immediately.
     pub watchers: Watchers,
 }
 
@@ -76,11 +78,13 @@ struct ApplyRate {
 
 impl ApplyRate {
     const WINDOW: Duration = Duration::from_millis(100);
-    /// Command bytes per window above which a follower counts as busy. An ordinary command has a
-    /// few hundred bytes, and a placement batch about a hundred times more.
+    /// Bytes of commands applied per `WINDOW` above which a follower counts as busy and publishes
+    /// its fleet less often. An ordinary command has a few hundred bytes, and a placement batch
+    /// about a hundred times more.
     const BUSY_BYTES: usize = 16 << 10;
 
-    /// Returns whether a follower without watchers should publish its fleet.
+    /// Returns whether a follower should publish its fleet now although no caller is waiting for
+    /// it: always at a low command rate, and otherwise once per `WINDOW`.
     fn allows(&mut self) -> bool {
         let now = clock::now();
         if now - self.since >= Self::WINDOW {
@@ -94,7 +98,8 @@ impl ApplyRate {
 /// The Raft state machine, which applies commands to the fleet and publishes the result.
 pub struct SchedulerMachine {
     state: Fleet,
-    /// Whether the state has applied changes that are not published yet.
+    /// Whether commands have been applied since the fleet was last published to the rest of the
+    /// process.
     has_unpublished: bool,
     /// Index of the last applied log entry.
     index: u64,

@@ -13,7 +13,8 @@ pub(super) struct Mailbox {
     dropped: IntCounter,
 }
 
-/// A message that counts as queued until it is handled, or dropped with its actor.
+/// An actor message that the mailbox metrics count as queued until it is handled, or dropped
+/// because its actor stopped.
 pub(super) struct Posted<M> {
     pub message: M,
     _permit: MailboxPermit,

@@ -48,7 +48,7 @@ use tokio::sync::watch;
 #[doc(hidden)]
 pub use crate::compat::in_actor::*;
 
-/// Notification that a watched value has changed.
+/// Actor message that signals a new value in a `watch` channel.
 struct Changed;
 
 /// Returns a stream that yields immediately and then after each change. Changes between two polls
@@ -63,8 +63,9 @@ fn changes<T: Send + Sync + 'static>(
     })
 }
 
-/// A guard held by the actors that a leader needs. Nothing restarts an actor that panics, so the
-/// guard ends the process and another replica becomes the leader.
+/// A guard that aborts the process if the actor holding it panics. Nothing restarts such an actor,
+/// so ending the process lets another replica become the leader. Held by the actors that a leader
+/// needs.
 struct AbortOnPanic;
 
 impl Drop for AbortOnPanic {

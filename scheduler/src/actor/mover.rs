@@ -19,12 +19,12 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 
 const TICK: Duration = Duration::from_millis(500);
-/// Number of ticks between removals of outdated usage measurements.
+/// Number of migration loop ticks between removals of outdated VM usage measurements.
 const USAGE_EXPIRY_TICKS: u64 = 60;
 /// Maximum number of usage reports queued for the next tick. Further reports are dropped, and the
 /// hosts soon send new reports.
 const INBOX: usize = 16_384;
-/// Timeout for the published fleet to include a committed command.
+/// Maximum time to wait for a committed command to appear in this replica's published fleet.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The resource usage that one host reported.
@@ -41,12 +41,13 @@ pub(super) struct MoverLoop {
     ticker: Ticker,
 }
 
-/// State that lasts for one leadership term.
+/// The migration loop's state for one Raft leadership term.
 struct MoverTerm {
     leadership: Leadership,
     mover: Mover,
     usage: Usage,
-    /// Number of ended migrations that the metrics already include.
+    /// Number of ended migrations that have already been recorded in the metrics, so that none is
+    /// recorded twice.
     counted: u64,
     /// Offset from the local monotonic clock to the cell's time. The local wall clock is not used.
     offset_ms: u64,
@@ -120,8 +121,8 @@ impl MoverLoop {
         }
     }
 
-    /// Proposes the moves and returns whether they were accepted. On success, first waits for the
-    /// published fleet to include them.
+    /// Proposes the planned migrations to the Raft log, and returns whether they were accepted. If
+    /// so, waits until the published fleet includes them before returning.
     async fn propose(&self, proposal: &MoveProposal) -> bool {
         let MoveProposal { moves, reason } = proposal;
         let (cause, why) = (reason.cause.name(), reason.text.as_str());
@@ -136,8 +137,8 @@ impl MoverLoop {
                     tracing::info!(%container, %to, manner = migration_kind, cause, why, "migration started");
                 }
                 let mut applied = self.published.applied.clone();
-                // After a timeout, the next plan may propose the same moves again, which the fleet
-                // rejects.
+                // Ignore a timeout. The next plan may then use a fleet without these migrations and
+                // propose them again, but the state machine rejects the duplicates.
                 let _ = tokio::time::timeout(PUBLISH_TIMEOUT, applied.wait_for(|at| *at >= index))
                     .await;
                 true
@@ -160,8 +161,8 @@ impl MoverLoop {
         match outcome {
             MigrationOutcome::Moved(cost) => {
                 let (total_ms, downtime_ms) = (cost.total_ms, cost.downtime_ms);
-                // A migration that the cell only discovered after a restore has no duration or
-                // downtime measurements.
+                // Skip the metrics if `total_ms` is 0. A migration that the schedulers only learned
+                // of after a restore from backup has no measured duration or downtime.
                 if *migration_kind == Manner::Live && total_ms > 0 {
                     self.metrics.took(total_ms, downtime_ms, cost.sent.0);
                 }

@@ -19,13 +19,15 @@ use berth_scheduler_core::planner::{Plan, PlanOutcome, Planner, Share};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The pause after a failed plan, so that a persistent error does not cause a busy loop.
+/// Pause after a batch of placement decisions failed to commit, so that a persistent error does not
+/// cause a busy loop.
 const PAUSE: Duration = Duration::from_millis(100);
 /// Maximum number of `Place` commands in flight.
 const OPEN_PLANS: usize = 4;
-/// Interval for resetting an idle planner, whose placement index is as large as the fleet.
+/// Interval between checks of whether the planner is idle. An idle planner is reset to free its
+/// placement index, which takes as much memory as the fleet.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Timeout for the published fleet to include a committed command.
+/// Maximum time to wait for a committed command to appear in this replica's published fleet.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct PlannerActor {
@@ -37,7 +39,8 @@ pub(super) struct PlannerActor {
     planner: Planner,
     /// Random id of this planner within the cell. It changes when the planner's state is reset.
     planner_id: u64,
-    /// Incremented on each reset, so that the outcomes of plans from before the reset are ignored.
+    /// Number of times that the planner's state was reset. Used to ignore the outcomes of plans
+    /// that were proposed before the latest reset.
     reset_count: u64,
     pausing: bool,
     ticker: Ticker,
@@ -103,8 +106,8 @@ impl PlannerActor {
             let more = plan.more;
             if plan.items.is_empty() {
                 if more {
-                    // Yield to other messages before continuing, because each explanation scans
-                    // every host.
+                    // More VMs are waiting, but let the actor handle other messages before it plans
+                    // again. Explaining each refused placement scans every host, which is slow.
                     context.run_later(Duration::from_millis(1), |actor, context| {
                         actor.wake(context);
                     });
@@ -129,8 +132,9 @@ impl PlannerActor {
             let outcome = proposer.propose(principal, body).await;
             if let Ok(AppliedProposal { index, .. }) = &outcome {
                 let published = applied.wait_for(|applied| applied >= index);
-                // After a timeout, the planner records the plan's outcome against an older fleet,
-                // so the next plan may conflict.
+                // Ignore a timeout. The planner then records this plan's outcome against a fleet
+                // that lacks the plan, so the next plan may allocate the same capacity and be
+                // rejected.
                 let _ = tokio::time::timeout(PUBLISH_TIMEOUT, published).await;
             }
             outcome
@@ -197,7 +201,8 @@ impl PlannerActor {
         }
     }
 
-    /// Records metrics for a plan's items, and returns whether any item was accepted.
+    /// Records metrics for a plan's placement decisions, and returns whether the state machine
+    /// accepted any of them.
     fn count_placements(
         &mut self,
         items: &[PlaceItem],

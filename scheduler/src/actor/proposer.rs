@@ -86,7 +86,8 @@ impl Proposer {
         Ok(format::encode_command(&command(principal, body)))
     }
 
-    /// Proposes an encoded client request. The result may be a rejection.
+    /// Proposes an already encoded command on behalf of clients. Returns its log index and the
+    /// state machine's answer, which may be a rejection.
     pub async fn propose_encoded(
         &self,
         command: Vec<u8>,
@@ -110,8 +111,8 @@ pub(super) fn decode_answer(bytes: &[u8]) -> Answer {
     codec::decode(bytes, bytes.len()).expect("the local state machine encoded this answer")
 }
 
-/// Builds a command without an idempotency key. The scheduler's own commands state facts, so
-/// applying one twice is harmless.
+/// Builds a command without an idempotency key. The scheduler's own commands only record observed
+/// state or decisions, so applying one twice is harmless.
 fn command(principal: Principal, body: CommandBody) -> Command {
     Command::new(principal, EndpointId::SYSTEM, RequestId::random(&mut rand::rng()), body)
 }

@@ -12,8 +12,8 @@ use berth_scheduler_core::fleet::Fleet;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Interval of the background read index requests, which keep the state's age known while there are
-/// no other reads.
+/// Interval of background Raft read index requests. They keep the bound on this replica's staleness
+/// tight while no client reads.
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(1);
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -59,8 +59,9 @@ impl FleetReader {
         Arc::clone(&self.published.fleet.borrow())
     }
 
-    /// Returns an upper bound on how long the published fleet has been out of date. Before the
-    /// first confirmation since startup, the bound is based on the leader's last timestamp.
+    /// Returns an upper bound on how long the published fleet has been out of date. Until the first
+    /// Raft read index request succeeds, the bound is the age of the last applied command's
+    /// timestamp, and at least the time since startup.
     pub fn age(&self) -> Duration {
         let confirmed = *self.confirmed.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(confirmed) = confirmed {
@@ -71,10 +72,12 @@ impl FleetReader {
         since.max(self.started_at.elapsed())
     }
 
-    /// Confirms the state's freshness periodically until the task is aborted.
+    /// Periodically confirms with a Raft read index that this replica is up to date, until the task
+    /// is aborted.
     pub async fn confirm_periodically(self) {
         loop {
-            // Ignore failures: the reported age simply grows.
+            // Ignore a failed confirmation. The staleness bound that `age` returns then keeps
+            // growing.
             let _ = self.newest(CONFIRM_TIMEOUT).await;
             tokio::time::sleep(CONFIRM_INTERVAL).await;
         }

@@ -15,7 +15,8 @@ use tokio::sync::watch;
 /// Delay before retrying a failed command.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Keeps this replica's info up to date in the fleet until the replica stops.
+/// Keeps the fleet's record of this replica (its supported feature level and addresses) up to date
+/// until the replica stops.
 pub(super) async fn run(
     id: ReplicaId,
     info: ReplicaInfo,
@@ -51,7 +52,8 @@ pub(super) async fn run(
     }
 }
 
-/// Returns the next command to propose, if any. `replicas` lists all members of the Raft group.
+/// Returns the next command needed to update the replicas' records or raise the cell's feature
+/// level, if any. `replicas` lists all members of the Raft group.
 fn next_command(
     id: ReplicaId,
     info: ReplicaInfo,

@@ -13,9 +13,9 @@ impl Scheduler {
         self.raft().group(GROUP_TIMEOUT).await
     }
 
-    /// Starts a membership change, which continues in the background, and returns the replicas at
-    /// its start. With `wait`, waits up to that long for the change to finish and returns the
-    /// replicas at that time.
+    /// Starts a Raft membership change, which continues in the background. Without `wait`, returns
+    /// the replicas as of the start of the change. With `wait`, waits up to that long for the
+    /// change to finish, and returns the replicas at that time.
     pub async fn change_group(
         &self,
         change: MembershipChange,

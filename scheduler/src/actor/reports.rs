@@ -3,13 +3,13 @@
 use berth_model::report::{Fact, Report};
 use std::collections::VecDeque;
 
-/// Limits on the number and approximate size of the facts in one `Observe` command. The log accepts
-/// commands of up to 1 MiB.
+/// Maximum number of facts (events that a node reports) in one `Observe` command. `FACTS_BYTES`
+/// limits their approximate size, because the Raft log accepts commands of up to 1 MiB.
 const FACTS_MAX: usize = 1024;
 const FACTS_BYTES: usize = 2 * Report::BYTES_MAX;
 
-/// Takes as many whole reports as fit in one command, but at least one. Returns the last fact's
-/// sequence number and the facts.
+/// Dequeues as many of a node's reports as fit in one `Observe` command, but at least one. Returns
+/// the sequence number of the last reported event (`Fact`), and all the events.
 pub(super) fn take_reports(reports: &mut VecDeque<Report>) -> (u64, Vec<Fact>) {
     let (mut last, mut facts, mut bytes) = (0, Vec::new(), 0);
     while let Some(report) = reports.pop_front() {

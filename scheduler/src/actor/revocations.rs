@@ -5,7 +5,7 @@ use berth_wire::tls::Tls;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// Applies each change of the revocations to `tls` until the replica stops.
+/// Applies each change of the cell's certificate revocations to `tls` until the replica stops.
 pub(super) async fn run(tls: Tls, mut revoked: watch::Receiver<Arc<Revocations>>) {
     loop {
         tls.revoke(by_name(&revoked.borrow_and_update()));

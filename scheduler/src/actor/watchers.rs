@@ -25,7 +25,8 @@ impl Watchers {
     }
 }
 
-/// Counts as one watcher until it is dropped.
+/// A guard that makes the state machine publish every fleet change immediately, until the guard is
+/// dropped.
 #[derive(Debug)]
 pub struct WatchGuard(Watchers);
 

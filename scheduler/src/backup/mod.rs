@@ -38,12 +38,14 @@ const HEADER: Format = Format(0x0103);
 const CHUNK: Format = Format(0x0104);
 const END: Format = Format(0x0105);
 const VERSION: u16 = 1;
-/// Bytes of the snapshot in one chunk.
+/// Number of bytes of the fleet snapshot in one chunk of a backup file.
 const CHUNK_BYTES: usize = 256 << 10;
-/// Maximum size of a record: a chunk with its number and envelope.
+/// Maximum size of a record in a backup file: one snapshot chunk, plus its sequence number and its
+/// envelope (format, version, checksum).
 const RECORD_MAX: usize = CHUNK_BYTES + 64;
 
-/// Identifies the state in a backup. This is format version 1, whose layout must never change.
+/// The first record of a backup file, which identifies the cell state that the file holds. This is
+/// format version 1, whose layout must never change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupHeader {
     pub cell: CellId,

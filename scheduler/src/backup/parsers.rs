@@ -12,8 +12,8 @@ fn fuzzed_backup_records_are_rejected_or_restore_original_fleet() {
     let [first, middle @ .., last] = &pieces[..] else { panic!("the backup is incomplete") };
     let payload = |record: &[u8]| record[12..].to_vec();
     let first = payload(&first[MAGIC.len()..]);
-    // The first input byte selects the record to replace: 0 for the header, otherwise the end
-    // record.
+    // The first byte of the fuzz input selects the backup record that the remaining bytes replace:
+    // 0 for the header, otherwise the end record.
     let seeds = [[&[0][..], &first].concat(), [&[1][..], &payload(last)].concat()];
     let fuzz = Fuzz::new(seeds).with_memory(4 << 20, 256);
     fuzz.run(|input| -> Result<(), BackupError> {

@@ -26,7 +26,8 @@ fn logs_and_backups_of_every_release_are_readable() {
         let mut replayed = Fleet::default();
         for (index, time, command) in log {
             let command = format::decode_command(&command).unwrap();
-            // A command that is rejected on replay was also rejected when it was first applied.
+            // Ignore rejections. The log also contains commands that the state machine rejected
+            // when they were first applied.
             let _ = replayed.apply(index, Timestamp(time), command);
         }
         let backup = read(fs::File::open(file(release, "backup")).unwrap()).unwrap();

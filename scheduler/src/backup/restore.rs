@@ -28,8 +28,8 @@ pub struct RestoredCell {
     pub container_vms: usize,
     /// Number of hosts that must report their running VMs before the cell accepts changes.
     pub hosts: usize,
-    /// Number of log entries that were not known to be committed, and that the recovery applied
-    /// anyway.
+    /// Number of Raft log entries that the surviving replica did not know to be committed, and that
+    /// the recovery applied anyway.
     pub unconfirmed: u64,
 }
 
@@ -103,12 +103,13 @@ fn restored_cell(
     })
 }
 
-/// The fleet as a state machine that publishes nothing, for offline recovery.
+/// A Raft state machine that only applies commands to a fleet and publishes nothing. Used to
+/// recover a replica while the scheduler is stopped.
 #[derive(Default)]
 struct OfflineMachine {
     fleet: Fleet,
-    /// Index and error of the first command that this build cannot read. Later commands are not
-    /// applied.
+    /// Log index and error of the first command that this berth build cannot decode. Later commands
+    /// are not applied.
     unreadable: Option<(u64, FormatError)>,
 }
 
@@ -127,8 +128,8 @@ impl OfflineMachine {
         command: &[u8],
     ) -> Result<(), FormatError> {
         let command = format::decode_command(command)?;
-        // A command that is rejected on replay is rejected on every replica, so this is not an
-        // error.
+        // Ignore rejections. The state machine is deterministic, so every replica rejects the same
+        // commands of the log.
         let _ = self.fleet.apply(index, time, command);
         self.fleet.check_readable()
     }
@@ -141,7 +142,8 @@ impl StateMachine for OfflineMachine {
         {
             self.unreadable = Some((index, error));
         }
-        // No client waits for a response during offline recovery.
+        // Return an empty response, because no client waits for a command's result during offline
+        // recovery.
         Vec::new()
     }
 

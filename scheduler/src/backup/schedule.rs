@@ -26,7 +26,7 @@ pub struct BackupOptions {
     pub every: Duration,
     /// Number of newest backups to keep regardless of age. At least 1.
     pub keep: usize,
-    /// Backups younger than this duration are also kept.
+    /// Backups younger than this duration are kept, in addition to the newest `keep` backups.
     pub keep_for: Duration,
 }
 
@@ -84,7 +84,8 @@ pub fn abandoned<'a>(
     names.into_iter().filter(is_abandoned).collect()
 }
 
-/// Whether the replica at `position` among `replicas` replicas should write a backup at `now`.
+/// Whether the replica at `position` among `replicas` replicas should write a backup at `now`. Each
+/// replica has its own time window within the backup interval.
 pub fn is_due(
     every: Duration,
     (position, replicas): (usize, usize),
@@ -197,7 +198,8 @@ mod tests {
         assert_eq!(read_stamp("20230229T000000Z"), None);
     }
 
-    /// Simulates three replicas for `hours`, and returns the minute and the replica of each backup.
+    /// Simulates the backup schedule of three replicas for `hours`. Returns the minute at which
+    /// each backup was written, and the replica that wrote it.
     fn simulate(hours: u64, shared: bool, up: impl Fn(usize, u64) -> bool) -> Vec<(u64, usize)> {
         let mut newest = [None; 3];
         let mut written = Vec::new();

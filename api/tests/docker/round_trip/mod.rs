@@ -12,11 +12,11 @@ use proptest::test_runner::TestRunner;
 use samples::Groups;
 use serde_json::{Value, json};
 
-/// Number of requests with random combinations of sample fields, per object kind. Each sample is
-/// also tested on its own.
+/// Number of create requests with random combinations of sample fields, for each of containers,
+/// networks and volumes. Each sample field is also tested on its own.
 const COMBINATIONS: usize = 12;
-/// Limits the requests per cell, because each request commits several commands and a test cell has
-/// a timeout.
+/// Maximum number of create requests sent to one test cell. Each request commits several Raft
+/// commands, and too many would exceed the cell's test timeout.
 const REQUESTS_PER_CELL: usize = 12;
 
 /// Returns the request `base` alone, with each set of sample fields added, and with random
@@ -121,7 +121,8 @@ async fn inspect_new(cell: &Cell, kind: &str, request: &Value) -> Value {
 
 #[test]
 fn samples_cover_every_client_settable_field() {
-    // Every request already sets `Image`, `Cmd` or `Name`. An `IPv6Address` value is refused.
+    // Fields that need no sample: the base requests already set `Image`, `Cmd` or `Name`, and berth
+    // refuses any `IPv6Address`.
     let exempt = [".Image", ".Cmd", ".Name", ".IPv6Address"];
     for (table, groups) in [
         (CONTAINER_CREATE, samples::containers()),

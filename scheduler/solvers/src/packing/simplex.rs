@@ -74,7 +74,8 @@ impl Simplex {
             for (entry, of) in self.inverse[row * rows..][..rows].iter_mut().zip(&line) {
                 *entry -= factor * of;
             }
-            // Clamp at zero, because a rounding error could otherwise make the basis infeasible.
+            // Clamp the basic variable at zero, because a rounding error could make it negative and
+            // the simplex basis infeasible.
             self.level[row] = (self.level[row] - factor * amount).max(0.0);
         }
         self.objective[leaving_row] = coefficient;

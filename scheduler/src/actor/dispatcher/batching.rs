@@ -5,10 +5,11 @@
 
 use std::time::Duration;
 
-/// Number of assignment updates per tick that are sent without delay.
+/// Number of assignment updates per dispatcher tick that are sent to nodes immediately. Further
+/// updates are delayed and batched.
 const IMMEDIATE_MAX: usize = 128;
-/// A burst has ended when nothing is applied for this long, and fewer than [`BACKLOG`] VMs
-/// wait for a placement.
+/// Time without a new Raft log entry after which a burst of changes counts as ended, provided that
+/// fewer than [`BACKLOG`] VMs wait for a placement.
 pub const QUIET: Duration = Duration::from_millis(15);
 pub const BACKLOG: usize = 32;
 
@@ -20,14 +21,16 @@ pub struct Batching {
 }
 
 impl Batching {
-    /// Records `count` pending updates and returns whether they may be sent immediately.
+    /// Counts `count` assignment updates against this tick's limit, and returns whether they may be
+    /// sent to the nodes immediately.
     pub fn admits(&mut self, count: usize) -> bool {
         let admitted = self.sent < IMMEDIATE_MAX;
         self.sent = self.sent.saturating_add(count);
         admitted
     }
 
-    /// Resets the count of sent updates, so that the delayed updates can be sent.
+    /// Resets the count of assignment updates sent to nodes, so that the updates held back by
+    /// `IMMEDIATE_MAX` can be sent.
     pub fn release(&mut self) {
         self.sent = 0;
     }

@@ -17,7 +17,7 @@ use berth_scheduler_core::detection::{Detector, DetectorAction, QUIET_MS};
 use berth_scheduler_core::fleet::Fleet;
 use std::collections::BTreeSet;
 
-/// Lease observations that a witness reported.
+/// Actor message with a witness host's readings of other hosts' datastore leases.
 pub(in crate::actor) struct LeasesObserved {
     pub witness: HostId,
     pub sightings: Vec<LeaseObservation>,
@@ -32,9 +32,9 @@ pub(super) struct DetectionDriver {
     quiet: Vec<HostId>,
     /// Witness hosts that have not been sent the current list of leases to watch.
     stale_watch_lists: BTreeSet<HostId>,
-    /// Value of `Fleet::availability_changed` at the last detector run.
+    /// Value of `Fleet::availability_changed` when the host failure detector last ran.
     changed: u64,
-    /// Whether lease observations have arrived since the last detector run.
+    /// Whether a witness host has reported lease readings since the host failure detector last ran.
     has_new_observations: bool,
 }
 
@@ -57,7 +57,8 @@ impl DetectionDriver {
         self.stale_watch_lists.clear();
     }
 
-    /// Schedules the list of leases to watch to be resent to a host that has opened a new session.
+    /// Marks a host that has opened a new session, so that it is sent its list of leases to watch
+    /// again.
     pub fn session_opened(&mut self, host: HostId) {
         if !self.detector.watched_by(host).is_empty() {
             self.stale_watch_lists.insert(host);
@@ -137,8 +138,8 @@ impl Dispatcher {
         }
     }
 
-    /// Proposes a detector command. If the command is not committed, the detector proposes it
-    /// again.
+    /// Proposes a command from the host failure detector to the Raft log. If the command is not
+    /// committed, the detector issues it again.
     fn record(&self, command: CommandBody) -> impl Future<Output = ()> + use<> {
         let (proposer, principal) = (self.proposer.clone(), Principal::Scheduler(self.id));
         let metrics = self.metrics.availability.clone();
@@ -192,8 +193,8 @@ impl Dispatcher {
 impl Handler<Posted<LeasesObserved>> for Dispatcher {
     type Result = ();
 
-    /// Records the observations and schedules one detector run for all observations that arrive
-    /// close together.
+    /// Records a witness host's lease readings, and schedules a single run of the failure detector
+    /// for all readings that arrive close together.
     fn handle(&mut self, posted: Posted<LeasesObserved>, context: &mut Self::Context) {
         let LeasesObserved { witness, sightings } = &posted.message;
         self.detection.detector.record_observations(

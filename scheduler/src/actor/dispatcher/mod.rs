@@ -39,8 +39,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 pub(super) const TICK: Duration = Duration::from_millis(250);
-/// Interval for coalescing network changes. Every container start or stop must be sent to all hosts
-/// on its network.
+/// Time for which network changes are collected before they are sent to the nodes. Batching matters
+/// because every container start or stop must be sent to all hosts on the container's network.
 const COALESCE_DELAY: Duration = Duration::from_millis(100);
 /// Mailbox capacity: one heartbeat per second from each of 10,000 hosts, plus their other messages.
 const MAILBOX: usize = 16_384;
@@ -60,9 +60,11 @@ pub(super) struct Dispatcher {
     /// Number of the most recent session. Session numbers let the dispatcher ignore messages from a
     /// replaced session.
     last_session_number: u64,
-    /// Log index up to which fleet changes have been added to `stale` or already handled.
+    /// Raft log index up to which the dispatcher has checked the fleet for hosts whose nodes need
+    /// an update.
     synced_index: u64,
-    /// Hosts whose sessions still need a [`Refresh::All`] message.
+    /// Hosts whose assignment may have changed, and whose node sessions have not been sent
+    /// [`Refresh::All`] yet.
     stale: BTreeSet<HostId>,
     batching: Batching,
     /// Hosts whose sessions still need a [`Refresh::Directory`] message for network changes.
@@ -71,12 +73,14 @@ pub(super) struct Dispatcher {
     networks: NetworkLocations,
     /// The scheduler list that was last announced to the nodes.
     announced_schedulers: Option<Schedulers>,
-    /// Cell time of the newest command in this leadership term, and the local instant at which it
-    /// was observed.
+    /// Timestamp of the newest command applied in this leadership term, and the local instant at
+    /// which the dispatcher saw it. Used to estimate the cell's current time.
     last_timestamp: Option<(Timestamp, Instant)>,
-    /// Whether an empty command that advances the cell's time is in flight.
+    /// Whether an empty command is in flight, proposed to advance the cell's time so that overdue
+    /// reservations expire.
     expiring: bool,
-    /// Whether a roll call was in progress at the last check in this leadership term.
+    /// Whether a roll call (the hosts' resync after a restore) was in progress at the last check in
+    /// this leadership term.
     in_roll_call: bool,
     _guard: AbortOnPanic,
 }
@@ -87,7 +91,7 @@ struct SessionEntry {
     address: Addr<NodeSession>,
 }
 
-/// Requests the admission of a node session for `host`.
+/// Asks the dispatcher to accept a new session with the node on `host`.
 pub(super) struct Admit {
     pub host: HostId,
     pub address: Addr<NodeSession>,
@@ -219,14 +223,14 @@ impl Dispatcher {
         if call.is_some() {
             tracing::info!(incarnation, heard = ?responded, ?missing, "roll call started");
         } else {
-            // At the end of the roll call, `missing` lists the hosts that never answered, and hosts
-            // that answered but have disconnected again.
+            // When the roll call after a restore ends, `missing` lists both the hosts that never
+            // answered and the hosts that answered but have disconnected again.
             tracing::info!(incarnation, heard = ?responded, ?missing, "roll call finished");
         }
     }
 
-    /// Posts refresh messages to the stale sessions. A session with a full mailbox stays stale and
-    /// is retried at the next tick.
+    /// Sends a refresh message to each node session whose assignment or networks may have changed.
+    /// A session with a full mailbox is retried at the next tick.
     fn refresh_stale(&mut self) {
         let (sessions, mailbox) = (&self.sessions, &self.mailbox);
         let still_pending = |host: &HostId, refresh: Refresh| match sessions.get(host) {
@@ -239,7 +243,8 @@ impl Dispatcher {
         self.stale_directories.retain(|host| still_pending(host, Refresh::Directory));
     }
 
-    /// Sends the delayed assignment updates once the burst of changes has ended.
+    /// Sends the assignment updates that were held back during a burst of Raft log entries, once
+    /// the burst has ended.
     fn refresh_when_quiet(&mut self, context: &mut Context<Self>) {
         if self.stale.is_empty() || std::mem::replace(&mut self.batching.is_waiting, true) {
             return;
@@ -290,8 +295,9 @@ impl Dispatcher {
         self.batching.release();
         self.sync_with_fleet();
         self.detect_on_tick(context);
-        // Re-arm the timer after each tick, so that missed ticks are skipped. A leader that stalled
-        // must not count the stall as missed heartbeats.
+        // Schedule the next tick only after this tick has run, so that ticks missed during a stall
+        // are skipped. Otherwise a leader that stalled would count the stall as missed node
+        // heartbeats.
         context.run_later(TICK, Self::tick);
     }
 
@@ -337,8 +343,8 @@ impl Dispatcher {
                         actor.liveness.forget(host);
                     }
                 }
-                // No retry is needed: the heartbeat timer reports the host as unresponsive again
-                // after another full timeout.
+                // The proposal that marks the host unresponsive failed. No retry is needed, because
+                // the heartbeat timer reports the host again after another full timeout.
                 Err(error) => {
                     tracing::warn!(%host, %error, "cannot record that the host is unresponsive")
                 }
@@ -348,8 +354,8 @@ impl Dispatcher {
 }
 
 /// Returns whether the cell's time has reached `until`. The time is extrapolated from the last
-/// command's timestamp, because the local wall clock may be wrong. Returns true if this term has no
-/// timestamp yet, so that the caller obtains one.
+/// command's timestamp, because the local wall clock may be wrong. Returns true if this leadership
+/// term has no timestamp yet, so that the caller proposes a command and thereby gets one.
 fn is_due(until: Timestamp, last_timestamp: Option<(Timestamp, Instant)>) -> bool {
     last_timestamp.is_none_or(|(time, at)| until.0 <= time.0.saturating_add(millis(at.elapsed())))
 }
@@ -426,8 +432,8 @@ impl Handler<Posted<NodeActivity>> for Dispatcher {
 impl Handler<Posted<SessionEnded>> for Dispatcher {
     type Result = ();
 
-    /// Removes the session but keeps the heartbeat timer running. The node may reconnect before the
-    /// timeout.
+    /// Removes the ended node session but keeps the host's heartbeat timer running, because the
+    /// node may reconnect before the timeout.
     fn handle(&mut self, posted: Posted<SessionEnded>, _: &mut Self::Context) {
         let SessionEnded { host, number } = posted.message;
         if self.sessions.get(&host).is_some_and(|session| session.number == number) {
@@ -454,7 +460,8 @@ mod tests {
     fn reservation_expiry_uses_cell_time_not_local_clock() {
         let (ago, stamp) = (clock::now() - Duration::from_millis(20), Timestamp(1_000_000));
         let check = |after_ms| is_due(Timestamp(stamp.0 + after_ms), Some((stamp, ago)));
-        // The local wall clock is decades ahead of these timestamps.
+        // The local wall clock is decades ahead of these timestamps, so all three would be due if
+        // `is_due` used it.
         assert_eq!([0, 20, 3_600_000].map(check), [true, true, false]);
         assert!(is_due(Timestamp(u64::MAX), None));
     }

@@ -10,11 +10,11 @@ use berth_model::command::{CommandBody, Principal};
 use berth_model::session::{FromNode, FromScheduler};
 use std::time::Duration;
 
-/// Maximum number of reports queued for the log. Beyond that, the session ends and the node resends
-/// its reports later.
+/// Maximum number of a node's reports that may wait to be proposed to the Raft log. Beyond that,
+/// the session ends and the node resends its reports later.
 const REPORTS_MAX: usize = 256;
-/// Time within which every live node finds a new leader. A node without a session dials each known
-/// scheduler about once per second, even if some schedulers never respond.
+/// Time within which every live node connects to a new leader. A node without a session dials each
+/// known scheduler about once per second, even if some schedulers never respond.
 const ROLL_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl NodeSession {
@@ -43,7 +43,8 @@ impl NodeSession {
                 self.report(context);
             }
             FromNode::Sightings(sightings) => {
-                // If the mailbox is full, the node resends its observations within a second.
+                // Dropping these lease readings when the dispatcher's mailbox is full is harmless,
+                // because the node resends them within a second.
                 self.mailbox.post(
                     &self.shared.dispatcher,
                     LeasesObserved { witness: self.host, sightings },
@@ -62,14 +63,14 @@ impl NodeSession {
         }
     }
 
-    /// Proposes the queued reports as one command.
+    /// Proposes the node's queued reports to the Raft log as one `Observe` command.
     fn report(&mut self, context: &mut Context<Self>) {
         if self.reporting || self.reports.is_empty() || self.state != NodeSessionState::Registered {
             return;
         }
-        // Early in the roll call after a restore, delay the node's reports. This gives hosts that
-        // are missing from the restored state time to register, so that the roll call waits for
-        // them too.
+        // After a restore from backup, the cell waits until every known host has reported its VMs
+        // (the roll call). Delay this node's reports at first, so that hosts missing from the
+        // backup have time to register and are waited for too.
         let since = clock::now().saturating_duration_since(self.leader_since);
         let remaining_delay = ROLL_CALL_TIMEOUT.saturating_sub(since);
         if !remaining_delay.is_zero() && self.shared.published.fleet.borrow().roll_call().is_some()
@@ -101,8 +102,9 @@ impl NodeSession {
         }));
     }
 
-    /// Proposes changed host facts, one command at a time. If the facts change repeatedly during a
-    /// proposal, only the latest version is proposed next.
+    /// Proposes the host's changed description (`facts`) to the Raft log, one command at a time. If
+    /// the description changes repeatedly during a proposal, only the latest version is proposed
+    /// next.
     pub(super) fn record_facts(&mut self, context: &mut Context<Self>) {
         if !self.facts_changed || self.recording || self.state != NodeSessionState::Registered {
             return;
@@ -114,8 +116,8 @@ impl NodeSession {
         let proposal = async move {
             proposer.propose_urgent(principal, CommandBody::HostSeen { host, facts }).await
         };
-        // End the session on failure. Otherwise the host's changed facts would stay unrecorded
-        // until they change again.
+        // End the node's session if the proposal fails, so that the node registers again. Otherwise
+        // the host's changed description would stay unrecorded until its next change.
         context.spawn(proposal.into_actor(self).map(|outcome, actor, context| {
             actor.recording = false;
             match outcome {

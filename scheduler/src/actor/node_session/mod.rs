@@ -79,8 +79,8 @@ pub(super) struct NodeSession {
     directory: Option<SentDirectory>,
     /// The scheduler list that was last sent to the node.
     sent_schedulers: Option<Schedulers>,
-    /// Other hosts' leases that this node must watch as a witness. `watch` is the last version sent
-    /// to the node.
+    /// Other hosts' datastore leases that this node must read as a witness, to detect host
+    /// failures. `watch` is the version of this list that was last sent to the node.
     watched: Vec<WatchedLease>,
     watch: Option<LeaseWatch>,
     reports: VecDeque<Report>,
@@ -89,7 +89,7 @@ pub(super) struct NodeSession {
     /// yet.
     facts_changed: bool,
     recording: bool,
-    /// Log index of the newest report that was acknowledged to the node.
+    /// Raft log index at which the newest report acknowledged to the node was committed.
     acknowledged_index: u64,
 }
 
@@ -105,11 +105,11 @@ enum NodeSessionState {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Refresh {
     All,
-    /// Only the host's network directory may have changed.
+    /// Only the host's network directory may have changed, not its VM assignment.
     Directory,
 }
 
-/// Replaces the list of leases that the node watches.
+/// Replaces the list of other hosts' datastore leases that the node reads as a witness.
 pub(super) struct SetWatchList(pub Vec<WatchedLease>);
 
 /// Sent by the dispatcher to end the session.
@@ -165,8 +165,8 @@ impl NodeSession {
                 actor.register(context);
             }
             Ok(SessionAdmission::Redirected { leader }) => {
-                // Send the scheduler list first, because the node may not know the leader's
-                // address.
+                // Send the list of scheduler addresses before the redirect, because the node may
+                // not know the leader's address.
                 actor.send_schedulers(context);
                 actor.send(FromScheduler::Redirect { leader }, context);
                 actor.end("redirected", context);
@@ -175,7 +175,8 @@ impl NodeSession {
         }));
     }
 
-    /// Records in the fleet that the host is connected, along with its current facts.
+    /// Records in the fleet that the host is connected, along with the host's current description
+    /// of itself (`facts`).
     fn register(&mut self, context: &mut Context<Self>) {
         let proposer = self.shared.proposer.clone();
         let principal = Principal::Node(self.host);
@@ -329,8 +330,8 @@ fn incoming(receiver: LinkReceiver) -> impl stream::Stream<Item = Result<FromNod
     })
 }
 
-/// Writes queued messages to the link, and closes it once the session drops the queue. Gives up if
-/// the node stops reading.
+/// Writes queued messages to the node's link, and closes the link once the session drops the queue.
+/// Returns early if the node stops reading.
 async fn write(mut sender: LinkSender, mut messages: mpsc::Receiver<FromScheduler>) {
     while let Some(message) = messages.recv().await {
         match tokio::time::timeout(SEND_TIMEOUT, sender.send(&message)).await {

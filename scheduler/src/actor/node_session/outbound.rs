@@ -33,8 +33,9 @@ impl NodeSession {
         if self.state != NodeSessionState::Registered {
             return;
         }
-        // A former leader may publish its fleet late. An assignment built from a fleet that lacks
-        // the node's acknowledged reports would make the node stop its VMs.
+        // Wait until the published fleet includes every report acknowledged to the node. It can lag
+        // on a replica that just lost leadership, and an assignment built from the older fleet
+        // would make the node stop its VMs.
         if self.shared.published.fleet.borrow().index() < self.acknowledged_index {
             context.run_later(RETRY_DELAY, Self::refresh);
             return;
@@ -48,14 +49,15 @@ impl NodeSession {
             (assignment_for(&fleet, self.host), silent)
         };
         if silent {
-            // The host was recorded as unresponsive just before it resumed sending. End the session
-            // so that the node registers again.
+            // The fleet marks the host as unresponsive, which was recorded just before the node
+            // resumed sending. End the session, so that the node registers again and is marked
+            // connected.
             return self.end("silent", context);
         }
         self.send_schedulers(context);
         self.send_watch(context);
-        // Send no assignment during a roll call. Without an assignment, nodes only report and
-        // change nothing.
+        // Send no VM assignment while the hosts resync after a restore (the roll call). A node
+        // without an assignment reports its VMs but neither starts nor stops any.
         if self.shared.published.fleet.borrow().roll_call().is_some() {
             return;
         }
@@ -112,8 +114,8 @@ impl NodeSession {
         true
     }
 
-    /// Tries to queue `message` and returns whether it was queued. If the outbox is full, schedules
-    /// a full refresh.
+    /// Tries to queue `message` for the node, and returns whether it was queued. If the outbox is
+    /// full, schedules a later call of `refresh` to resend all pending changes.
     fn try_enqueue(&mut self, message: FromScheduler, context: &mut Context<Self>) -> bool {
         match self.outbox.try_send(message) {
             Ok(()) => return true,

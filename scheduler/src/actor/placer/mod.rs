@@ -44,15 +44,17 @@ pub struct PlaceRequest {
     /// If set, either all items are placed or nothing is reserved.
     pub gang: Option<GangId>,
     pub mode: PlaceMode,
-    /// How long an item that does not fit stays queued. `None` refuses it immediately. Applies only
-    /// to `PlaceMode::Hold`. The wait ends at least half a second before the deadline, to leave
-    /// time for an explanation.
+    /// How long an item that does not fit may wait for free capacity. `None` refuses it
+    /// immediately. Applies only to `PlaceMode::Hold`. The wait ends at least half a second before
+    /// the deadline, to leave time to explain the refusal.
     pub wait: Option<Duration>,
-    /// Number of hosts for which an explanation lists an individual refusal reason.
+    /// Maximum number of hosts for which the explanation of a refused placement lists an individual
+    /// reason.
     pub explain_hosts: usize,
 }
 
-/// Time reserved before the deadline for explaining a refusal after a wait.
+/// How long before a request's deadline its wait for capacity ends, so that there is time to
+/// compute why it was refused.
 const EXPLANATION_TIME: Duration = Duration::from_millis(500);
 
 /// The inboxes of all placement workers.
@@ -73,7 +75,8 @@ pub(super) struct QueuedPlaceRequest {
     reply: PlaceReply,
 }
 
-/// The response channel of a request. The request counts as in flight until this value is dropped.
+/// The response channel of a placement request. The request's items count against the replica's
+/// in-flight limit until this value is dropped.
 #[derive(Debug)]
 pub(super) struct PlaceReply {
     answer: oneshot::Sender<Result<PlaceAnswer, PlaceFailure>>,
@@ -157,7 +160,9 @@ impl Placers {
         match answered.await {
             Ok(Ok(answer)) => Ok(answer),
             Ok(Err(failure)) => Err(failure.into()),
-            // The worker stopped with the scheduler, possibly with a command in flight.
+            // The placement worker dropped the request because the scheduler is shutting down. A
+            // `Reserve` command may have been in flight, so the outcome of a reservation is
+            // unknown.
             Err(_) => Err(match request.mode {
                 PlaceMode::Hold { .. } => SubmitError::Unknown,
                 PlaceMode::Decide => SubmitError::Stopped,

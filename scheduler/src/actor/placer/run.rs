@@ -20,12 +20,13 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-/// Maximum number of refusal explanations that are computed concurrently. Each explanation scans
-/// every host.
+/// Maximum number of placement refusals that one worker explains concurrently. Computing an
+/// explanation scans every host.
 const EXPLANATIONS_MAX: usize = 1;
 /// Interval for dropping the requests of disconnected clients and freeing an idle placement index.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum number of requests taken from the inbox before the worker's next turn.
+/// Maximum number of placement requests taken from the inbox before `PlacementWorker::turn` runs
+/// again.
 const ARRIVALS_MAX: usize = 4096;
 
 pub(in crate::actor) struct Placer {
@@ -59,7 +60,7 @@ pub(in crate::actor) struct PlacerContext {
 enum PlacerEvent {
     Arrived(QueuedPlaceRequest),
     Settled(u64, ReserveOutcome),
-    /// This replica has confirmed that its state is current, or has failed to.
+    /// The result of checking, with a Raft read index, that this replica's state is up to date.
     Confirmed(Result<(), PlaceFailure>),
     Explained(Explained),
     /// The fleet changed, or the worker's timer expired.
@@ -154,8 +155,8 @@ impl Placer {
         }
     }
 
-    /// Handles all other events that are already ready, so that one turn of the worker covers them
-    /// all.
+    /// Handles all other events that are already ready, so that a single call of
+    /// `PlacementWorker::turn` covers them all.
     fn take_ready_events(&mut self) {
         while let Some(Some((number, outcome))) = self.commands.next().now_or_never() {
             self.take(PlacerEvent::Settled(number, outcome));
@@ -209,8 +210,9 @@ impl Placer {
             let outcome = match proposer.propose_encoded(bytes, timeout).await {
                 Ok((index, answer)) => match reader.wait_for_index(index, left).await {
                     Ok(()) => ReserveOutcome::Answered { index, answer },
-                    // The published fleet does not include the command yet, so a following read
-                    // could miss it.
+                    // The command was applied, but the wait for the published fleet to include it
+                    // failed. Do not report success, because the client's next read could miss the
+                    // reservation.
                     Err(_) => ReserveOutcome::Unknown,
                 },
                 Err(ProposeError::Unknown) => ReserveOutcome::Unknown,
@@ -225,7 +227,8 @@ impl Placer {
         self.commands.push(command.boxed());
     }
 
-    /// Starts a read index request and a wait for this replica to apply that index.
+    /// Starts a check that this replica is up to date: requests the Raft read index, then waits
+    /// until the replica has applied that index.
     fn confirm_freshness(&self) {
         let (reader, timeout) = (self.reader.clone(), self.timeout);
         let watching = self.published.watchers.enter();
@@ -268,7 +271,7 @@ impl Placer {
                     tracing::debug!(%request, error = ?failure, seconds, "placement request failed");
                 }
             }
-            // The caller may have stopped waiting.
+            // Ignore a send error: the client may have stopped waiting for the placement's result.
             let _ = reply.answer.send(answer);
         }
         let WorkerCounts { decided, held, told: decided_only, refused, conflicts } =
@@ -288,7 +291,7 @@ impl Placer {
 fn explanation_event(explained: Result<Explained, tokio::task::JoinError>) -> PlacerEvent {
     match explained {
         Ok(explained) => PlacerEvent::Explained(explained),
-        // The explanation task panicked, or the runtime is shutting down.
+        // The task that explains a placement refusal panicked, or the runtime is shutting down.
         Err(error) => {
             tracing::error!(%error, "cannot compute a placement explanation");
             PlacerEvent::Turn

@@ -50,7 +50,8 @@ async fn leader_crash_loses_no_container_and_starts_none_twice() {
         };
         let crashing = async {
             let scheduler = cell.schedulers[&leader].clone();
-            // Crash the leader while the round's first container is being created and started.
+            // Crash the leader while the first of this loop iteration's two containers is being
+            // created and started.
             wait_for(&scheduler, |fleet| fleet.container(vm_id(round * 2 + 1)).is_some()).await;
             scheduler.crash().await;
         };
@@ -143,7 +144,8 @@ fn endpoint(n: u8) -> CommandBody {
     CommandBody::CreateEndpoint { id, name: format!("e{n}"), defaults: Default::default() }
 }
 
-/// The age of a stale read depends neither on the time of the last write nor on the wall clock.
+/// The staleness that a stale read reports counts from the replica's last confirmation that it was
+/// up to date. Neither the time of the last write nor the wall clock affects it.
 #[actix_rt::test]
 async fn stale_read_age_counts_from_last_freshness_confirmation() {
     let cell = TestCell::started(3).await;

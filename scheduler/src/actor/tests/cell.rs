@@ -259,8 +259,8 @@ pub(super) async fn linearizable(scheduler: &Scheduler) -> Arc<Fleet> {
     scheduler.read(Consistency::Linearizable).await.unwrap().fleet
 }
 
-/// Returns a loopback address that is unique to this process, so that outgoing connections never
-/// take its ports.
+/// Returns a new port on a loopback IP that is unique to this process. Outgoing connections use
+/// another source IP, so they cannot occupy the port.
 fn free_address() -> SocketAddr {
     static NEXT: AtomicU16 = AtomicU16::new(7001);
     let [_, high, middle, low] = std::process::id().to_be_bytes();

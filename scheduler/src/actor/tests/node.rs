@@ -28,7 +28,8 @@ pub(super) struct FakeHost {
     /// Every run that was started on this host. A duplicate entry means that the run was started
     /// twice.
     pub runs: Vec<(ContainerId, Epoch)>,
-    /// Containers that were already in the network directory when the order to run them arrived.
+    /// Containers that were already in the node's network directory when the node was first
+    /// assigned to run them.
     pub known_before_start: Vec<ContainerId>,
     ended: BTreeSet<(ContainerId, Epoch)>,
     unacknowledged: BTreeMap<u64, Fact>,
@@ -39,7 +40,7 @@ pub(super) struct FakeHost {
     pub refusals: Vec<String>,
     /// One entry per assignment update: true for a full assignment, false for a delta.
     pub updates: Vec<bool>,
-    /// If set, the node rejects the next update and requests the full assignment.
+    /// If set, the node rejects the next assignment update and requests the full assignment.
     pub reject_next: bool,
     /// If set, every container process exits immediately with this code.
     pub exit_code: Option<i32>,
@@ -191,7 +192,7 @@ impl Session {
     async fn run_for_ever(self) {
         for address in self.scheduler_addresses.iter().cycle() {
             if let Ok(link) = dial(&self.tls, *address).await {
-                // Connect to the next scheduler, however the session ended.
+                // Ignore why the session ended, and connect to the next scheduler in the list.
                 let _ = self.serve(*address, link).await;
             }
             tokio::time::sleep(Duration::from_millis(20)).await;

@@ -182,7 +182,8 @@ async fn concurrent_placements_on_several_replicas_never_exceed_capacity() {
     let cell = TestCell::with_planners(3, 2).await;
     let _nodes = nodes(&cell, 4);
     wait_for_hosts_on_all(&cell, 4).await;
-    // 24 requests, sent through three replicas, compete for 16 slots of a quarter host each.
+    // 24 requests for a quarter of a host each are sent through three replicas. Only 16 of them
+    // fit.
     let quarter = Demand { machine_memory: Some(Bytes::gib(1)), ..small() };
     let mut requests = Vec::new();
     for scheduler in cell.schedulers.values() {
@@ -212,7 +213,7 @@ async fn timed_reservation_frees_capacity_on_expiry() {
     };
     let id = short.items[0].id;
     assert_eq!(held(&cell.any().place(short).await.unwrap()), 1);
-    // Any command advances the fleet's clock, which expires the reservation.
+    // Submit no-op commands until the reservation expires. Each command advances the fleet's clock.
     let gone = async {
         while cell.any().watch().borrow().reservation(id).is_some() {
             submit(cell.any(), CommandBody::Release { ids: Vec::new() }).await;

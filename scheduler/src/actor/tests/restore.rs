@@ -28,8 +28,8 @@ fn runs(nodes: &[FakeNode]) -> Vec<(ContainerId, Epoch)> {
     nodes.iter().flat_map(|node| node.with_host(|machine| machine.runs.clone())).collect()
 }
 
-/// Completes the roll call, and checks that the new leader changes nothing until it knows which VMs
-/// are running.
+/// Has the hosts report their VMs after a restore (the roll call), and checks that the new leader
+/// changes nothing until it knows which VMs are running.
 async fn complete_roll_call(cell: &TestCell, nodes: &[FakeNode]) {
     let before = runs(nodes);
     let scheduler = cell.any();
@@ -99,7 +99,8 @@ async fn surviving_replica_recovers_as_single_replica_group() {
     complete_roll_call(&cell, &nodes).await;
 }
 
-/// The scheduler starts normally on an empty directory, without a backup.
+/// The scheduler's data is lost and there is no backup. It starts normally on an empty directory,
+/// and learns of the running VMs from the nodes.
 #[actix_rt::test]
 async fn cell_recreated_after_disk_loss_adopts_running_vms() {
     let mut cell = TestCell::started(1).await;

@@ -109,7 +109,8 @@ async fn nodes_receive_scheduler_addresses_on_connect_and_on_change() {
         last = last.or((*id == leader).then_some(link));
     }
     let mut link = last.unwrap();
-    // The leader pushes a changed address to the node.
+    // When a follower restarts on another address, the leader sends the updated scheduler list to
+    // the node.
     let follower = leader % 3 + 1;
     cell.crash(follower).await;
     cell.change_node_address(follower);
@@ -117,7 +118,8 @@ async fn nodes_receive_scheduler_addresses_on_connect_and_on_change() {
     let moved: BTreeMap<_, _> = (1..).zip(cell.node_addresses()).collect();
     assert_ne!(moved, addresses);
     assert_eq!(next_schedulers(&mut link).await.addresses, moved);
-    // The fleet drops the record of a replica that is not in the Raft group.
+    // Publish a record for replica 9, which is not in the Raft group. The leader must remove that
+    // record from the fleet.
     submit(&cell.schedulers[&leader], speaks(9, FeatureLevel::NEWEST)).await;
     wait_for(&cell.schedulers[&leader], |fleet| fleet.published_replicas().eq(1..=3)).await;
 }
