@@ -12,8 +12,8 @@ use std::{env, fs};
 
 static CALLS: AtomicUsize = AtomicUsize::new(0);
 
-/// Writes the seeds and the dictionary into `BERTH_FUZZ_DIRECTORY`, and fuzzes the parser if it is
-/// the target. Returns false if the variables are not set.
+/// Writes the seeds and the dictionary into `BERTH_FUZZ_DIRECTORY`, and fuzzes the parser if
+/// `BERTH_FUZZ_TARGET` selects it. Returns false if these environment variables are not set.
 pub fn run<T, E: Display>(fuzz: &Fuzz, parse: &mut impl FnMut(&[u8]) -> Result<T, E>) -> bool {
     let Some(directory) = env::var_os("BERTH_FUZZ_DIRECTORY").map(PathBuf::from) else {
         return false;
@@ -28,13 +28,13 @@ pub fn run<T, E: Display>(fuzz: &Fuzz, parse: &mut impl FnMut(&[u8]) -> Result<T
         fs::write(corpus.join(format!("seed-{number}")), seed).expect("a writable corpus");
     }
     let mut dictionary = String::from("# The words of the test.\n");
-    // libFuzzer takes words of 1 to 64 bytes.
+    // libFuzzer accepts only dictionary entries of 1 to 64 bytes.
     for word in fuzz.words.iter().filter(|word| (1..=64).contains(&word.len())) {
         let escaped: String = word.iter().map(|byte| format!("\\x{byte:02x}")).collect();
         dictionary += &format!("\"{escaped}\"\n");
     }
     fs::write(directory.join("dictionary"), dictionary).expect("a writable directory");
-    // Printing an error must not panic either.
+    // Also format the parser's error, to check that formatting does not panic.
     search(|input| drop(fuzz.parse_within_memory(input, parse).map(|error| error.to_string())));
     panic!("bolero returned without running libFuzzer");
 }

@@ -17,9 +17,10 @@ use std::time::{Duration, Instant};
 
 use rand::Rng as _;
 
-/// Number of inputs between two checks of the clock.
+/// Number of inputs that the smoke test tries between two checks of its time limit.
 const BURST: usize = 64;
-/// Maximum size of the seed corpus. Further inputs with new errors add little.
+/// Maximum size of the seed corpus. Beyond it, an input that causes a new kind of error is no
+/// longer kept as a seed.
 const SEEDS_MAX: usize = 4096;
 /// Maximum number of mutations per input.
 const MUTATIONS_MAX: usize = 6;
@@ -48,15 +49,17 @@ impl Fuzz {
     }
 
     /// Limits the parser's peak memory to `bytes`, plus `per_byte` for each byte of input. The
-    /// defaults are 4 MiB and 64, because serde preallocates up to 1 MiB for a list, and for each
-    /// nested list, before it reads an element.
+    /// defaults are 4 MiB and 64. The fixed part is this large because serde preallocates up to 1
+    /// MiB for a list, and for each nested list, before it reads an element.
     pub fn with_memory(mut self, bytes: usize, per_byte: usize) -> Fuzz {
         (self.memory, self.memory_per_byte) = (bytes, per_byte);
         self
     }
 
+    /// Fuzzes `parse`.
+    ///
     /// # Panics
-    /// If a seed is refused, if `parse` panics, or if it takes too much memory.
+    /// If `parse` rejects a seed, panics, or exceeds the memory limit.
     pub fn run<T, E: Display>(mut self, mut parse: impl FnMut(&[u8]) -> Result<T, E>) {
         for seed in &self.seeds {
             if let Err(error) = parse(seed) {
@@ -87,7 +90,8 @@ impl Fuzz {
         eprintln!("{tried} inputs, {} kinds of refusals", error_kinds.len());
     }
 
-    /// Returns the parser's error, if any.
+    /// Runs the parser on one input and returns its error, if any. Panics if the parser exceeds the
+    /// memory limit.
     fn parse_within_memory<T, E>(
         &self,
         input: &[u8],
@@ -153,8 +157,8 @@ mod tests {
     use super::*;
     use std::panic::{AssertUnwindSafe, catch_unwind};
 
-    /// Fuzzes a parser of `len u8 | 7 | payload` with the bug `fault` injected. Returns whether the
-    /// fuzzer found a failure.
+    /// Fuzzes a toy parser, whose input is a length byte, the byte 7 and a payload, with the bug
+    /// `fault` injected. Returns whether the fuzzer found a failure.
     fn finds_fault(fault: fn(&[u8])) -> bool {
         let parse = |input: &[u8]| {
             let [length, 7, rest @ ..] = input else { return Err("no header") };

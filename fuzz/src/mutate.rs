@@ -2,8 +2,8 @@
 
 use rand::Rng;
 
-/// Boundary bytes: sign boundaries, and the markers of our variable-length integer encoding (one,
-/// two, four and eight bytes).
+/// Byte values that often trigger edge cases: sign boundaries, the length markers of berth's
+/// variable-length integers (one, two, four and eight bytes), and JSON delimiters.
 const BYTES: [u8; 12] = [0, 1, 0x7f, 0x80, 0xff, 250, 251, 252, 253, 254, b'"', b'{'];
 /// Extreme values for length and count fields.
 const NUMBERS: [u64; 10] = [
@@ -37,7 +37,8 @@ pub fn mutate(input: &mut Vec<u8>, seeds: &[Vec<u8>], words: &[Vec<u8>], random:
             input[from..from + width].copy_from_slice(&number[..width]);
         }
         5 => {
-            // Replace the range with a large length in our variable-length encoding.
+            // Replace the chosen byte range with an extreme length value, encoded as one of berth's
+            // variable-length integers.
             let number = NUMBERS[random.random_range(0..NUMBERS.len())].to_le_bytes();
             input.splice(part, [253].into_iter().chain(number));
         }

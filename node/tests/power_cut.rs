@@ -23,13 +23,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::sync::Arc;
 
-/// Number of random subsets that are replayed for each group of writes between two flushes.
+/// Number of random subsets of the writes between two flushes that are replayed, each as one
+/// simulated power loss.
 const SUBSETS: usize = 8;
 const SEED: u64 = 7;
 const SECTOR: usize = 512;
 /// The smallest unit that is written atomically.
 const BLOCK: usize = 4096;
-/// Name prefix of the crash states that contain only flushed writes.
+/// Name prefix of the simulated post-crash disk states that contain only flushed writes.
 const FLUSHED_STATE: &str = "state 0 ";
 
 /// Flags of an entry in QEMU's `blklogwrites` log.
@@ -148,7 +149,8 @@ fn read_log(path: &Path) -> Vec<Vec<Write>> {
         let (offset, length) = (number(at) * SECTOR as u64, number(at + 8) as usize * SECTOR);
         let flags = number(at + 16);
         at += SECTOR;
-        // Trailing zeros may be missing from the log file.
+        // QEMU's write log may end before the trailing zeros of the last write, so the data is
+        // padded to its full length below.
         let mut data = Vec::new();
         if flags & DISCARD == 0 {
             data.extend(log.iter().skip(at).take(length));
@@ -204,7 +206,8 @@ async fn check_snapshot(disk: &Disk, flag: &str, before: &[&str], after: &[&str]
         assert!(names == before || names == after, "{state}: {names:?}");
         open.take_snapshot("next").await.unwrap();
         open.close().await;
-        // The exit status reports the errors that were found, so it is ignored.
+        // Repair the image. Ignore the exit status, which reports the errors found before the
+        // repair; the next command checks the result.
         try_run("qemu-img", &["check", "-q", "-r", "all", text(&path)]);
         run("qemu-img", &["check", "-q", text(&path)]);
     })
@@ -240,7 +243,8 @@ async fn power_loss_keeps_flushed_data_and_valid_dirty_bitmap_lists_all_changes(
     let flushed = disk.log_writes("qemu-io", &writes.map(|write| ["-c", write]).concat());
     let path = disk.disk.path();
     let (before, after) = (disk.content(&disk.before()), disk.content(&path));
-    // Counts the flushes after which all of the data was on disk.
+    // Counts the simulated power losses, directly after a flush, at which the disk already held all
+    // the new data.
     let mut complete_flushes = 0;
     disk.for_each_crash_state(&flushed, async |state| {
         let now = disk.content(&path);
@@ -282,7 +286,8 @@ fn interrupted_volume_deletion_can_be_repeated() {
     let datastore = Datastore::register(&options).unwrap();
     let (id, epoch) = (VolumeId::from_bytes([1; 16]), Epoch(1));
     let directory = datastore.volume("main", id);
-    // The three interruption points: not started, moved to the trash, and half deleted.
+    // Simulate a volume removal that was interrupted before it started (0), after the move to the
+    // trash (1), and during the deletion (2).
     for step in 0..3 {
         fs::create_dir_all(&directory).unwrap();
         for file in ["volume.json", "volume.qcow2"] {
@@ -298,7 +303,8 @@ fn interrupted_volume_deletion_can_be_repeated() {
         assert_eq!(trashed.is_some(), step == 0);
         volumes::delete(trashed).unwrap();
         assert!(!directory.exists());
-        // The trash is emptied only when a node starts.
+        // Each interrupted removal leaves an entry in the trash, because the trash is emptied only
+        // when a node starts.
         assert_eq!(fs::read_dir(datastore.trash()).unwrap().count(), step);
     }
 }

@@ -91,7 +91,8 @@ impl Cell {
         };
         let cell = CellId::from_bytes([9; 16]);
         let incarnation = Incarnation(0);
-        // The timeout is long, because this mock scheduler does not answer heartbeats.
+        // Give the node a long heartbeat timeout, because this mock scheduler does not answer
+        // heartbeats.
         let welcome = FromScheduler::Welcome { cell, incarnation, silent_after_ms: 600_000 };
         link.send(&welcome).await.unwrap();
         (link, *facts)
@@ -208,7 +209,8 @@ async fn metrics_of(address: SocketAddr) -> String {
 #[actix_rt::test]
 async fn node_registers_runs_assignment_reports_and_serves_streams() {
     let cell = Cell::new().await;
-    // Reserves the port against other tests. With `SO_REUSEADDR`, the node can still listen on it.
+    // Bind the port so that other tests cannot take it. With `SO_REUSEADDR`, the node can still
+    // listen on it.
     let reserved = tokio::net::TcpSocket::new_v4().unwrap();
     reserved.set_reuseaddr(true).unwrap();
     reserved.bind(([127, 0, 0, 1], 0).into()).unwrap();

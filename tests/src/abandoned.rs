@@ -23,8 +23,8 @@ pub fn mark(state: &Path) -> File {
 /// Runs `berth down` on the abandoned cells whose state directories are in `folder`. Their state is
 /// kept for debugging.
 pub fn take_down(folder: &Path) {
-    // Serialise the cleanup: two concurrent `berth down` runs on one cell would mistake each other
-    // for its `berth up`.
+    // Let only one test clean up at a time: if two `berth down` processes ran on one cell, each
+    // would mistake the other for the cell's `berth up`.
     let folder_lock = File::open(folder).expect("the folder of state directories");
     folder_lock.lock().expect("a folder can be locked");
     for state in list(folder) {
@@ -39,7 +39,8 @@ pub fn take_down(folder: &Path) {
 fn list(folder: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
     let is_abandoned = |state: &PathBuf| {
-        // `berth down` removes this file last.
+        // `berth down` removes `cell.json` last, so the file exists until the cell is fully taken
+        // down.
         state.join("cell.json").exists()
             && File::open(state.join(LOCK_FILE)).is_ok_and(|mark| mark.try_lock().is_ok())
     };

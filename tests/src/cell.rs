@@ -16,12 +16,13 @@ use crate::{abandoned, claims, from_environment, is_long, wait};
 /// Number of warning and error lines to print from each log when a test fails.
 const LOG_LINES_SHOWN: usize = 8;
 
-/// Default `berth up` arguments for tests without `--long`. The normal eight spares per host cost a
-/// cell half a minute of CPU time, and most are never used.
+/// Default `berth up` arguments for tests without `--long`. Creating the normal eight spare VMs per
+/// host costs a cell half a minute of CPU time, and most are never used.
 const FEW_SPARES: [&str; 2] = ["--spares", "1"];
 
 /// Arguments for `berth up` in a test that starts few containers. Without `--long`, they disable
-/// spares, because a template pays off only after about five starts.
+/// spare VMs, because building the VM template for spares saves time only after about five
+/// container starts.
 pub fn few_starts() -> &'static [&'static str] {
     if is_long() { &[] } else { &["--spares", "0"] }
 }
@@ -45,7 +46,7 @@ impl Cell {
         Cell::up_prepared(name, port_base, |_| ())
     }
 
-    /// Like `up`, with extra arguments for `berth up`.
+    /// Like [`Cell::up`], with extra arguments for `berth up`.
     pub fn up_with(name: &str, port_base: u16, arguments: &[&str]) -> Cell {
         Cell::up_prepared_with(name, port_base, arguments, |_| ())
     }
@@ -57,12 +58,13 @@ impl Cell {
         Cell::launch(name, port_base, arguments, None, |_| ())
     }
 
-    /// Like `up`, but first calls `prepare` to populate the state directory.
+    /// Like [`Cell::up`], but first calls `prepare` to populate the cell's state directory.
     pub fn up_prepared(name: &str, port_base: u16, prepare: impl FnOnce(&Path)) -> Cell {
         Cell::begin(name, port_base, Vec::new(), prepare)
     }
 
-    /// Combines `up_prepared` and `up_with`.
+    /// Brings up a cell with extra arguments for `berth up`, after `prepare` has populated its
+    /// state directory.
     pub fn up_prepared_with(
         name: &str,
         port_base: u16,
@@ -350,7 +352,8 @@ impl Drop for Cell {
         if let Some(templates) = &self.templates {
             templates.collect_from(self.state.path());
         }
-        // Avoid `from_environment` here, because it panics.
+        // Do not use `from_environment`, which panics if the variable is unset, because this `drop`
+        // may run during a panic.
         let berth = std::env::var("BERTH_BIN").unwrap_or_default();
         let down = Command::new(berth)
             .arg("down")
@@ -375,7 +378,8 @@ impl Drop for Cell {
             Ok(output) => eprintln!("berth down: {}", String::from_utf8_lossy(&output.stderr)),
             Err(error) => eprintln!("berth down: {error}"),
         }
-        // A second panic during unwinding would abort the test program.
+        // Skip the check if the test is already panicking, because a second panic would abort the
+        // test program.
         assert!(
             panics.is_empty() || std::thread::panicking(),
             "a process of the cell panicked: {panics:#?}"
@@ -419,7 +423,8 @@ pub(crate) fn hypervisors_below(run: &Path) -> Vec<(PathBuf, u32)> {
         Some((file, pid))
     });
     // A PID file can be stale, and the PID may have been reused, even by another cell's hypervisor.
-    // So check that the process's stderr is in this run directory. A zombie has no stderr.
+    // So check that the process's stderr is a file in this host's run directory. This also excludes
+    // zombies, which have no stderr.
     let logs_to_run_directory = |pid: u32| {
         std::fs::read_link(format!("/proc/{pid}/fd/2")).is_ok_and(|log| log.starts_with(run))
     };

@@ -17,8 +17,8 @@ struct Record {
 }
 
 thread_local! {
-    /// The claim results of the test on this thread. `None` if there is no [`Claims`] guard to
-    /// report failures.
+    /// The results of the named checks (claims) of the test on this thread. `None` if the test has
+    /// no [`Claims`] guard to report them.
     static RECORD: RefCell<Option<Record>> = const { RefCell::new(None) };
 }
 
@@ -45,8 +45,8 @@ pub fn claim(what: &str) {
     });
 }
 
-/// Runs claims that later claims do not depend on. If a claim fails, the test continues and fails
-/// at the end.
+/// Runs named checks (claims) that the rest of the test does not depend on. If a check fails, the
+/// test continues and fails at the end.
 ///
 /// # Panics
 /// If there is no [`Claims`] guard.
@@ -60,13 +60,14 @@ pub fn independently(claims: impl FnOnce()) {
     end_claim(catch_unwind(AssertUnwindSafe(claims)).is_ok());
 }
 
-/// Whether a claim of this test has failed so far.
+/// Whether any named check (claim) of this test has failed so far.
 pub fn any_failed() -> bool {
     RECORD
         .with_borrow(|record| record.iter().flat_map(|it| &it.results).any(|(.., passed)| !passed))
 }
 
-/// Prints the results when dropped, and fails the test if a claim failed.
+/// A guard that prints the results of the test's named checks when dropped, and fails the test if
+/// any check failed.
 #[must_use = "it reports when it is dropped"]
 pub struct Claims(());
 

@@ -35,8 +35,8 @@ pub fn ok(cell: &Cell, replica: u16, arguments: &[&str]) -> String {
 /// If the command fails or its output is not JSON.
 pub fn json(cell: &Cell, replica: u16, arguments: &[&str]) -> Value {
     let mut all = arguments.to_vec();
-    // For `create`, insert the option first, because arguments after the image are the container's
-    // command.
+    // For `create`, insert `-o json` directly after the subcommand, because arguments after the
+    // image are the container's command.
     let end = if arguments[0] == "create" { 1 } else { all.len() };
     all.splice(end..end, ["-o", "json"]);
     let text = ok(cell, replica, &all);

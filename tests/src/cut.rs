@@ -16,7 +16,8 @@ pub struct CutConnections {
 }
 
 impl CutConnections {
-    /// Each direction of a connection carries at most `bytes`.
+    /// Starts a proxy to `docker`'s endpoint that cuts a connection once either direction has
+    /// carried `bytes`.
     pub fn after(bytes: u64, docker: &Docker) -> CutConnections {
         let endpoint = docker.host.trim_start_matches("tcp://").to_owned();
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
@@ -40,7 +41,8 @@ impl CutConnections {
 
 fn forward(from: &TcpStream, mut to: &TcpStream, bytes: u64) {
     let is_cut = io::copy(&mut from.take(bytes), &mut to).map_or(true, |count| count == bytes);
-    // Either peer may have closed its end.
+    // Ignore shutdown errors, because the client or the server may already have closed its
+    // connection.
     drop(to.shutdown(if is_cut { Shutdown::Both } else { Shutdown::Write }));
     if is_cut {
         drop(from.shutdown(Shutdown::Both));

@@ -9,8 +9,8 @@ use crate::wait;
 /// A query that is true if every pgbench transaction was applied atomically.
 const ATOMICITY_QUERY: &str = "select (select sum(delta) from pgbench_history) = (select sum(abalance) from \
                      pgbench_accounts)";
-/// Full paths, because the commands on `PATH` are Perl wrappers that take seconds to start under
-/// TCG.
+/// PostgreSQL programs are called by full path, because the commands on `PATH` are Perl wrappers
+/// that take seconds to start under TCG.
 const PSQL: &str = "/usr/lib/postgresql/15/bin/psql";
 const PGBENCH: &str = "/usr/lib/postgresql/15/bin/pgbench";
 const CHECK: &str = "/usr/lib/postgresql/15/bin/pg_amcheck";
@@ -43,7 +43,8 @@ pub fn create_tables(docker: &Docker, name: &str) {
 
 /// Starts four pgbench clients, which run until the container stops.
 pub fn put_under_load(docker: &Docker, name: &str) {
-    // Without `-n`, pgbench would start by truncating the history table.
+    // Without `-n`, pgbench would start by truncating the history table, which the tests use to
+    // count transactions.
     let load = [PGBENCH, "-n", "-c", "4", "-T", "100000"];
     docker.ok(&[&["exec", "-d", "-u", "postgres", name][..], &load].concat());
 }
@@ -62,12 +63,16 @@ pub fn await_transactions(docker: &Docker, name: &str, count: u64) {
     });
 }
 
+/// Checks that every pgbench transaction was applied atomically.
+///
 /// # Panics
-/// If a pgbench transaction was only partly applied.
+/// If a transaction was only partly applied.
 pub fn check_transactions(docker: &Docker, name: &str) {
     assert_eq!(query(docker, name, ATOMICITY_QUERY), "t", "a transaction was applied partially");
 }
 
+/// Checks the database's tables and indexes for corruption.
+///
 /// # Panics
 /// If a table or an index is damaged.
 pub fn check_files(docker: &Docker, name: &str) {

@@ -8,15 +8,16 @@ use crate::cell::Cell;
 use crate::outside::Outside;
 use crate::wait;
 
-/// The server is killed on drop.
+/// A `udhcpd` process, which is killed on drop.
 pub struct DhcpServer {
     directory: tempfile::TempDir,
     process: Child,
 }
 
 impl DhcpServer {
-    /// Leases `<network>.200` to `<network>.210` for one minute each. `network` is a prefix such as
-    /// `10.7.0`, and `<network>.1` must be an address of `machine`.
+    /// Starts a DHCP server on `machine` that leases `<network>.200` to `<network>.210` for one
+    /// minute each. `network` is a prefix such as `10.7.0`, and `<network>.1` must be an address of
+    /// `machine`.
     pub fn start(machine: &Outside, network: &str) -> DhcpServer {
         let directory = tempfile::tempdir().expect("a directory for the server");
         let path = |name: &str| directory.path().join(name);

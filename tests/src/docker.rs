@@ -41,7 +41,8 @@ impl Docker {
         command
     }
 
-    /// A command for any program that reads the `docker` client's environment variables.
+    /// Returns a command for `program` with this client's environment variables, for programs that
+    /// read them as `docker` does.
     pub fn client(&self, program: &str) -> Command {
         let mut command = Command::new(program);
         command
@@ -64,8 +65,8 @@ impl Docker {
         }
     }
 
-    /// Runs a client, such as `berth` or `docker`, in `directory`. The timeout is long enough for a
-    /// builder to start.
+    /// Runs a client, such as `berth` or `docker`, in `directory`. The timeout is long enough for
+    /// the VM that runs image builds to start.
     pub fn run_in(&self, directory: &Path, program: &str, line: &str) -> Outcome {
         let mut command = self.client(program);
         command.current_dir(directory).args(line.split(' '));

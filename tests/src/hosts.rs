@@ -21,6 +21,8 @@ pub struct Host {
 }
 
 impl Host {
+    /// Returns all hosts of the cell.
+    ///
     /// # Panics
     /// If the hosts do not have their own network namespaces.
     pub fn all(cell: &Cell) -> Vec<Host> {
@@ -48,7 +50,7 @@ impl Host {
         for kind in ["node", "keeper", "switch"] {
             self.signal_process(cell, kind, signal);
         }
-        // This includes the hypervisors of spare VMs.
+        // Then signal all of the host's hypervisors, including those of spare VMs.
         hypervisors_below(&self.run).into_iter().for_each(|(_, pid)| send(pid, signal));
     }
 

@@ -70,8 +70,8 @@ impl Install {
         ([127, 0, 0, 1], self.ports + kind + number).into()
     }
 
-    /// Issues a new certificate, which the process reads at its next start. Returns the path
-    /// without `.pem`.
+    /// Issues a new certificate for the process with this `role` and `id`, which reads it at its
+    /// next start. Returns the path without `.pem`.
     pub fn certify(&self, role: &str, id: &str) -> PathBuf {
         let out = self.path(&format!("{OWN}-{role}-{id}"));
         self.issue_to(role, id, &out);
@@ -124,8 +124,8 @@ impl Install {
         )
     }
 
-    /// Starts the schedulers and waits until all are listening. Two of them can form a quorum
-    /// before the third has started.
+    /// Starts the three schedulers and waits until each is listening. Waiting for a quorum is not
+    /// enough, because two can form one before the third has started.
     pub fn start(&mut self) {
         REPLICAS.for_each(|replica| self.start_scheduler(replica));
         for replica in REPLICAS {
@@ -236,6 +236,8 @@ pub fn berth(arguments: &[&str]) -> Outcome {
     finish(child, &format!("berth {}", arguments[0]))
 }
 
+/// Asserts that a command failed with an error that contains `word`.
+///
 /// # Panics
 /// If the command succeeded, or its error output does not contain `word`.
 pub fn refused(outcome: &Outcome, word: &str) {

@@ -6,8 +6,8 @@ use std::time::Duration;
 use crate::cell::Cell;
 use crate::wait;
 
-/// Waits until no datastore holds any container VM, volume, spool or trash files. A removal frees
-/// the name immediately, but deletes the directory a little later.
+/// Waits until no datastore holds any container VM, volume, spool or trash files. Removing a
+/// container or volume frees its name immediately, but deletes its directory a little later.
 pub fn await_none(cell: &Cell) {
     wait::until(Duration::from_secs(60), "no leftover files remain on the datastores", || {
         let left = list(cell);
@@ -21,7 +21,8 @@ fn list(cell: &Cell) -> Vec<PathBuf> {
     for datastore in description["datastores"].as_array().expect("a list of datastores") {
         let path = PathBuf::from(datastore["path"].as_str().expect("a path"));
         let folders = ["containers", "spool", "trash"].map(|folder| path.join(folder));
-        // Each endpoint has a permanent folder for its volumes, so check only inside it.
+        // Each endpoint's folder under `volumes` is permanent, so look for leftovers inside those
+        // folders.
         for folder in folders.into_iter().chain(entries(&path.join("volumes"))) {
             // Ignore the short-lived files that nodes write to probe their datastores.
             left.extend(entries(&folder).filter(|path| {

@@ -22,18 +22,19 @@ use crate::wait;
 /// A history whose keys are endpoint names and whose values are default memory sizes in bytes.
 pub type EndpointHistory = History<String, u64>;
 
-/// After this timeout, a client tries another server.
+/// Timeout for one request, after which a client tries another scheduler.
 const WAIT_TIMEOUT: Duration = Duration::from_millis(500);
 /// After this timeout, a client stops retrying a write.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
-/// Number of rounds for which a client stays with one responsive scheduler.
+/// Number of iterations of a client's read-and-write loop after which it switches scheduler, even
+/// if the current one responds.
 const ROUNDS_PER_SCHEDULER: u64 = 16;
-/// Number of endpoint names that the clients contend for. The names are replaced after
-/// `NAME_LIFETIME`.
+/// Number of endpoint names that the clients contend for at one time. The clients switch to a new
+/// set of names after each `NAME_LIFETIME`.
 const NAMES: u64 = 4;
 const NAME_LIFETIME: Duration = Duration::from_secs(10);
 
-/// The running load clients.
+/// A set of running clients that read and write endpoints through all schedulers.
 pub struct Load {
     common: Arc<Common>,
     clients: Vec<JoinHandle<EndpointHistory>>,
@@ -42,7 +43,7 @@ pub struct Load {
 struct Common {
     started: Instant,
     stop: AtomicBool,
-    /// The next value to write.
+    /// The next value for a client to write. It is shared, so that every write uses a unique value.
     value: AtomicU64,
     /// The invocation and response times of each accepted write.
     accepted: Mutex<Vec<(u64, u64)>>,
@@ -75,7 +76,8 @@ impl Load {
         self.common.now()
     }
 
-    /// The time from `instant` until the first accepted write that was invoked after `instant`.
+    /// The time from `instant` until a scheduler first accepted a write that was sent after
+    /// `instant`.
     pub fn accepted_after(&self, instant: u64) -> Result<Duration, String> {
         let accepted = self.common.accepted.lock().expect("no client panics under this lock");
         let later = accepted.iter().filter(|(called, _)| *called >= instant);
@@ -115,7 +117,8 @@ impl Load {
     }
 }
 
-/// An API client that rotates through the schedulers, and calls each from inside its namespace.
+/// An API client that rotates through the schedulers. It calls each from inside that scheduler's
+/// network namespace.
 pub struct Caller {
     namespaces: Vec<NamespaceHandle>,
     apis: Vec<berth_client::Client>,
@@ -278,8 +281,8 @@ impl Client {
         });
     }
 
-    /// Retries a write until its outcome is known, and records it. `refused` maps an error code to
-    /// the observation that the code implies.
+    /// Retries a write until its outcome is known, and records it in the history. `refused` maps
+    /// the error code of a rejected write to the read of the register that this rejection implies.
     fn change<F: Future<Output = Result<EndpointView, ClientError>>>(
         &mut self,
         name: String,
@@ -340,7 +343,8 @@ impl Client {
         let mut found = std::collections::BTreeMap::new();
         let mut query = ListQuery { limit: Some(1000), ..ListQuery::default() };
         loop {
-            // A scheduler that knows its leader may still be catching up.
+            // Retry, because a scheduler that already knows the leader may still be catching up on
+            // the Raft log.
             let page = wait::until(READY_TIMEOUT, "a healthy scheduler responds", || {
                 let page_query = query.clone();
                 let answer =

@@ -16,8 +16,8 @@ use std::process::{Command, Stdio};
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-/// Returns `false` for root. Otherwise runs the calling test again under `sudo`, and returns
-/// `true`.
+/// Ensures that a test runs as root. Returns `false` if this process is root, so the test should
+/// continue. Otherwise runs the calling test again under `sudo`, and returns `true`.
 ///
 /// # Panics
 /// If the test failed or did not run under `sudo`, or if `sudo` needs a password.
@@ -88,7 +88,8 @@ impl BridgedNamespaces {
         command
     }
 
-    /// A handle for each namespace, for threads that connect from inside.
+    /// Returns a handle to each network namespace, which a thread can use to open connections from
+    /// inside it.
     pub fn handles(&self) -> Vec<NamespaceHandle> {
         (0..self.count).map(|at| NamespaceHandle::open(&self.namespace(at))).collect()
     }
@@ -176,6 +177,8 @@ fn enter(namespace: &File) {
     entered.expect("the namespace can be entered");
 }
 
+/// Runs `ip` with these arguments.
+///
 /// # Panics
 /// If the `ip` command fails.
 pub fn ip(arguments: &[&str]) {

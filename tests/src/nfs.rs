@@ -13,7 +13,7 @@ use crate::outside::Outside;
 use crate::{from_environment, wait};
 
 pub struct NfsServer {
-    /// `nfs://address/files`.
+    /// The URL of the exported directory, in the form `nfs://address/files`.
     pub url: String,
     directory: tempfile::TempDir,
     process: Child,
@@ -21,11 +21,11 @@ pub struct NfsServer {
 }
 
 impl NfsServer {
-    /// Starts a server on a separate machine, because guests cannot reach the hosts of `cell`. Root
-    /// in a guest is root on the server.
+    /// Starts an NFS server in a network namespace outside the cell, because guests cannot reach
+    /// the hosts of `cell`. The export does not squash root.
     ///
     /// # Panics
-    /// If the hosts have no network of their own.
+    /// If the hosts do not have their own network namespaces.
     pub fn start(cell: &Cell) -> NfsServer {
         let directory = tempfile::tempdir().expect("a directory for the server");
         let path = |name: &str| directory.path().join(name);

@@ -16,7 +16,8 @@ use crate::shell;
 /// The last octet of the external machine's address. No host uses it.
 const LAST_OCTET: u8 = 250;
 
-/// The external machine, removed on drop. The processes inside must have exited by then.
+/// A network namespace that acts as a machine outside the cell. It is removed on drop, and the
+/// processes inside must have exited by then.
 pub struct Outside {
     pub address: Ipv4Addr,
     namespace: String,
@@ -52,8 +53,9 @@ impl Outside {
         ip(&["-n", namespace, "addr", "add", &address, "dev", "eth0"]);
         ip(&["-n", namespace, "link", "set", "lo", "up"]);
         ip(&["-n", namespace, "link", "set", "eth0", "up"]);
-        // A guest treats the addresses of other networks as external. Make them unreachable, so
-        // that probes never leave the test machine.
+        // A guest's packets for a container network that it is not attached to leave through its
+        // host. Make those subnets unreachable on each host, so that such packets never leave the
+        // test machine.
         for host in description["hosts"].as_array().expect("a list of hosts") {
             let namespace = host["namespace"].as_str().expect("hosts have namespaces");
             ip(&["-n", namespace, "route", "replace", "unreachable", "172.16.0.0/12"]);

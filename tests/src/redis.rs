@@ -26,7 +26,7 @@ pub fn create(cell: &Cell, name: &str, port: u16) -> String {
     docker.ok(&[&create[..], &["redis", "sh", "-c", SCRIPT]].concat())
 }
 
-/// The statistics of one client.
+/// The statistics of one client that increments a Redis counter.
 #[derive(Clone, Debug, Default)]
 pub struct Tally {
     pub answers: u64,
@@ -36,7 +36,8 @@ pub struct Tally {
     pub connections: u32,
     /// The longest interval between two responses.
     pub longest_wait: Duration,
-    /// Each counter value that did not increase, paired with the previous value.
+    /// Each counter value from Redis that was not greater than the previous value, paired with that
+    /// previous value.
     pub regressions: Vec<(u64, u64)>,
     answered: Option<Instant>,
 }
@@ -52,7 +53,8 @@ impl Counter {
         let (tally, request) = (counter.0.clone(), format!("INCR {key}\r\n"));
         std::thread::spawn(move || {
             for address in addresses.iter().cycle().take_while(|_| is_in_use(&tally)) {
-                // Ignore the error, because the tally counts reconnections.
+                // On a connection error, move on to the next address. The error is not needed,
+                // because `Tally` counts the connections.
                 let _broken = count(address, &request, timeout, &tally);
                 wait::pause();
             }

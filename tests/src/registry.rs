@@ -76,7 +76,7 @@ impl Registry {
         format!("{}/{name}", self.address)
     }
 
-    /// The directory of the registry's blobs.
+    /// The directory in which the registry stores its blobs.
     pub fn blobs(&self) -> PathBuf {
         self.directory.path().join("data/docker/registry/v2/blobs/sha256")
     }

@@ -35,7 +35,7 @@ pub struct Schedulers {
 struct Process {
     child: Child,
     kind: &'static str,
-    /// The index of the process's namespace.
+    /// The index of the network namespace in which the process runs.
     at: usize,
     config: PathBuf,
 }
@@ -243,8 +243,8 @@ impl Drop for Schedulers {
             eprintln!("{}", self.log_tails());
         }
         for process in self.replicas.iter_mut().chain(&mut self.node) {
-            // An error means that the process has already exited. SIGKILL also ends a paused
-            // process.
+            // Ignore errors, which mean that the process has already exited. SIGKILL works even on
+            // a process that the test paused with SIGSTOP.
             let _ = process.child.kill();
             let _ = process.child.wait();
         }

@@ -21,8 +21,9 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 /// it to others.
 const WRITER_LOCK_BYTES: [u16; 2] = [101, 201];
 
-/// A host's keeper and node, restarted in private mount namespaces and killed on drop. Hypervisors
-/// keep their open files, so only the keeper can stop them from writing.
+/// A host's keeper and node, restarted in private mount namespaces so that a test can hide a
+/// datastore from them. They are killed on drop. Hypervisors keep their open files on that
+/// datastore, so only the keeper can stop them from writing.
 pub struct PrivateMounts {
     processes: Vec<Child>,
     /// The `/dev/fuse` handles of FUSE mounts that never respond.
@@ -31,9 +32,9 @@ pub struct PrivateMounts {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Loss {
-    /// Accesses block, as with an unreachable file server.
+    /// Accesses to the datastore block, as with an unreachable file server.
     Hangs,
-    /// Accesses fail, as with a missing mount.
+    /// Accesses to the datastore fail, as with a missing mount.
     Fails,
 }
 
@@ -104,7 +105,7 @@ impl Drop for PrivateMounts {
     fn drop(&mut self) {
         self.servers.clear();
         for process in &mut self.processes {
-            // An error means that the process has already exited.
+            // Ignore errors, which mean that the process has already exited.
             let _ = process.kill();
             let _ = process.wait();
         }
@@ -125,8 +126,9 @@ fn succeed(command: &mut Command) {
     assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// Takes the same shared locks as the hypervisor that writes `disk` and as the keeper of host
-/// `host_id`. The locks then outlive that host, until the returned files are closed.
+/// Takes the same shared file locks as the hypervisor that writes `disk` and as the keeper of host
+/// `host_id`. The datastore then appears to retain that host's locks after the host dies, until the
+/// returned files are closed.
 pub fn retain_locks(datastore: &Path, host_id: &str, disk: &Path) -> [File; 2] {
     let keeper = datastore.join("leases").join(format!("{host_id}.lock"));
     [(disk, &WRITER_LOCK_BYTES[..]), (&keeper, &[0])].map(|(path, bytes)| {

@@ -18,9 +18,9 @@ use berth_node_hypervisor::qemu::clones::{NetworkBackend, TemplateKind};
 pub struct Templates(PathBuf);
 
 impl Templates {
-    /// Returns the shared templates for a cell with these arguments. `None` if sharing is off, or
-    /// if the hosts have different drivers, because a node deletes the other driver's templates
-    /// when it starts.
+    /// Returns the shared VM templates for a cell with these `berth up` arguments. Returns `None`
+    /// if `BERTH_TEMPLATES` is unset, or if the cell's hosts use different network drivers, because
+    /// a starting node deletes the templates made for another driver.
     pub fn shared(arguments: &[String]) -> Option<Templates> {
         let mut drivers = arguments.windows(2).filter(|pair| pair[0] == "--network-driver");
         let has_namespaces =
@@ -47,8 +47,8 @@ fn link_all(from: &Path, to: &Path) -> usize {
     common.filter(|entry| link(&entry.path(), &to.join(entry.file_name())).is_ok()).count()
 }
 
-/// Whether a directory is a finished template for containers with the default memory or with `-m
-/// 64m`.
+/// Whether a directory is a finished VM template of one of the two common sizes: the default
+/// container memory, or `-m 64m`.
 fn is_common(template: &Path) -> bool {
     let is_hidden =
         template.file_name().is_some_and(|name| name.to_string_lossy().starts_with('.'));

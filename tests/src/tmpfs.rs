@@ -10,6 +10,8 @@ pub struct Tmpfs {
 }
 
 impl Tmpfs {
+    /// Mounts a tmpfs of `mib` MiB on a temporary directory.
+    ///
     /// # Panics
     /// If this user may not mount. Mounting requires root, or `sudo` without a password.
     pub fn mount(mib: u64) -> Tmpfs {
@@ -52,6 +54,8 @@ pub struct ReadOnly {
 }
 
 impl ReadOnly {
+    /// Bind-mounts `source` read-only on a temporary directory.
+    ///
     /// # Panics
     /// If this user may not mount, like [`Tmpfs::mount`].
     pub fn view(source: &Path) -> ReadOnly {

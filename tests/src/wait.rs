@@ -39,8 +39,8 @@ pub fn pause() {
     sleep_for(INTERVAL_MIN);
 }
 
-/// Backs off when polls are slow. Many polls spawn a process, which takes CPU time from the awaited
-/// work.
+/// Returns the delay before the next poll, which grows with the time that the last poll took. Many
+/// polls spawn a process, which takes CPU time from the work that the test is waiting for.
 fn poll_interval(poll_duration: Duration, waited: Duration) -> Duration {
     (poll_duration * 4).min(waited / 4).clamp(INTERVAL_MIN, INTERVAL_MAX)
 }

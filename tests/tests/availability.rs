@@ -39,7 +39,8 @@ struct Scenario {
     hosts: Vec<Host>,
     cluster: String,
     client: Counter,
-    /// Epochs of runs that produced output after a later run had.
+    /// The epochs of database runs that still produced output after a later run had started to. Any
+    /// entry means that the database ran twice at once.
     overlaps: Arc<Mutex<Vec<u64>>>,
     /// The disk of the database's volume.
     disk: PathBuf,
@@ -105,7 +106,8 @@ impl Scenario {
         self.await_healthy();
     }
 
-    /// The frozen hypervisor keeps its disk locks, as a file server would for a client that has
+    /// Freezes the database's host with SIGSTOP until it is declared dead, then resumes it. The
+    /// frozen hypervisor keeps its disk locks, as a file server would for a client that has
     /// disappeared.
     fn check_frozen_host(&mut self) {
         claim("a host frozen past its lease stops the fenced VM when it resumes");
@@ -140,7 +142,8 @@ impl Scenario {
         assert_ne!(casualty["restarted_on"], host.name.as_str(), "{casualty}");
         assert_eq!(self.ask(&["get", "host", &host.name])["state"], "connected");
         self.await_healthy();
-        // The old run must have stopped writing well before it was fenced.
+        // The run on the host that lost its datastore must not have written to the disk from one
+        // second before the failover decision until it was fenced.
         let time = |key: &str| casualty[key].as_u64().expect("a time");
         let (decided, fenced) = (time("decided_at_ms"), time("fenced_at_ms"));
         assert_eq!(self.writes.within(decided - 1000..=fenced), [0; 0], "{casualty}");
@@ -295,8 +298,8 @@ impl Scenario {
         })
     }
 
-    /// Waits until the database has restarted and serves the client. Returns the incident's record
-    /// of the affected VM.
+    /// Waits until the database has restarted and serves the client. Returns the database VM's
+    /// entry in the HA incident `number`.
     fn await_recovery(&self, fault: &str, lost: &Host, number: &str, started: Instant) -> Value {
         let incident = self.await_incident(number, "the database is restarted", |incident| {
             incident["casualties"][0]["fate"] == "restarted"
@@ -351,7 +354,8 @@ fn watch_runs(directory: PathBuf) -> Arc<Mutex<Vec<u64>>> {
         let mut overtaken: BTreeMap<u64, usize> = BTreeMap::new();
         while Arc::strong_count(&found) > 1 {
             let mut is_overtaken = false;
-            // Read the newest log first, so that an older log's count is always sampled later.
+            // Read the newest run's log first, so that a tick found later in an older run's log was
+            // really written after the newer run's tick.
             for (epoch, log) in logs(&directory).iter().rev() {
                 let now = ticks(log);
                 if is_overtaken && overtaken.insert(*epoch, now).is_some_and(|then| now > then) {

@@ -12,14 +12,14 @@ use berth_tests::{command_line, from_environment, wait};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-/// A fake `fio` for the host's baseline, whose speed is irrelevant here. The real program need not
-/// be installed.
+/// A fake `fio` for the benchmark's baseline measurement on the host, whose result does not matter
+/// here. The real program need not be installed.
 const FIO: &str = r#"#!/bin/sh
 job='{"read":{"iops":1},"write":{"iops":1}}'
 echo "{\"jobs\":[$job,$job,$job,$job,$job]}"
 "#;
 
-/// A fake `qperf` for the host's baseline.
+/// A fake `qperf` for the network benchmark's baseline measurement on the host.
 const QPERF: &str = r#"#!/bin/sh
 for test in tcp_bw:bw udp_bw:recv_bw tcp_lat:latency udp_lat:latency; do
   printf '%s:\n    %s  =  1 units\n' "${test%:*}" "${test#*:}"
@@ -146,7 +146,7 @@ fn cases(stdout: Vec<u8>) -> BTreeSet<String> {
 fn schedulers(directory: &Path) -> Vec<String> {
     let below = format!("--config\0{}/", directory.display());
     let processes = fs::read_dir("/proc").expect("the kernel lists processes").flatten();
-    // A process may exit while the list is being read.
+    // Skip unreadable entries, because a process may exit while `/proc` is being scanned.
     let lines = processes.filter_map(|process| fs::read(process.path().join("cmdline")).ok());
     let lines = lines.map(|line| String::from_utf8_lossy(&line).into_owned());
     lines.filter(|line| line.contains(&below)).collect()

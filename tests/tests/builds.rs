@@ -12,7 +12,7 @@ use berth_tests::{command_line, wait};
 
 const TIMEOUT: Duration = Duration::from_secs(300);
 
-/// `docker build` with one of the two builders.
+/// Runs `docker build` with either the classic builder or BuildKit.
 struct Client<'a> {
     docker: &'a Docker,
     context: &'a Path,

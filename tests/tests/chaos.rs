@@ -21,11 +21,11 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 enum Fault {
     Killed,
     Paused,
-    /// Packets are dropped in both directions.
+    /// All packets to and from the replica are dropped.
     CutOff,
-    /// Outgoing packets are dropped.
+    /// The replica's outgoing packets are dropped.
     Mute,
-    /// Incoming packets are dropped.
+    /// The replica's incoming packets are dropped.
     Deaf,
 }
 
@@ -33,7 +33,7 @@ enum Fault {
 enum Victim {
     Leader,
     Follower,
-    /// All replicas at once, as in a power loss.
+    /// The fault hits all replicas at once, as in a power loss.
     All,
 }
 

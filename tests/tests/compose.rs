@@ -104,7 +104,8 @@ fn compose_services_start_and_resolve_each_other() {
     }
 }
 
-/// `webs` is the expected number of containers of the service `web`.
+/// Checks that the Compose services can be reached by name. `webs` is the expected number of
+/// containers of the service `web`.
 fn check_service_discovery(webs: usize) {
     let page = shell::ask(PORT, "wget -qO- http://web/");
     assert!(page.contains("nginx"), "{page}");
@@ -113,7 +114,8 @@ fn check_service_discovery(webs: usize) {
     let hello = r"printf '\000\000\000\010\004\322\026\057' | nc -w 10 db 5432";
     let answer = shell::ask(PORT, hello);
     assert!(["S", "N"].contains(&answer.as_str()), "{answer}");
-    // Other hosts learn about a container shortly after it starts.
+    // Poll, because a new container's DNS entry reaches other hosts only shortly after the
+    // container starts.
     wait::until(Duration::from_secs(60), "the service name resolves to all its addresses", || {
         let found = shell::ask(PORT, "nslookup -type=a web");
         let count = found.lines().filter(|line| line.starts_with("Address: ")).count();

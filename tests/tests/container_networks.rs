@@ -32,8 +32,8 @@ fn external_addresses_work_with_kernel_driver_after_berth_processes_are_killed()
     }
 }
 
-/// `expendable` lists the processes that can be killed without interrupting the containers'
-/// traffic.
+/// Tests container networks on a cell with the network driver `driver`. `expendable` lists the
+/// kinds of process that can be killed without interrupting the containers' traffic.
 fn run_scenario(name: &str, port_base: u16, driver: &str, expendable: &[&str]) {
     let arguments =
         ["--hosts", "2", "--replicas", "1", "--uplink", "lan=br-lan", "--network-driver", driver];

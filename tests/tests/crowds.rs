@@ -61,8 +61,9 @@ fn many_containers_run_and_are_removed_without_leaks() {
         let left = cell.hypervisors();
         if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
     });
-    // Allow some slack: spare VMs hold about 50 descriptors in total, and extra spares are kept for
-    // a minute after a burst. A leak of one descriptor per container would exceed the slack.
+    // Allow more open file descriptors than before the test: spare VMs hold about 50 in total, and
+    // extra spares are kept for a minute after a burst of starts. A leak of one descriptor per
+    // container would still exceed this margin.
     let slack = (at_once + in_a_row + created) * 3 / 4;
     wait::until(
         Duration::from_secs(120),

@@ -13,17 +13,18 @@ use berth_tests::database::{self, query, run_database};
 use berth_tests::docker::{Docker, finish};
 use berth_tests::{by_length, command_line, wait};
 
-/// Commits consecutive numbers and prints each once it is acknowledged. `stdbuf` keeps `psql` from
-/// buffering the output.
+/// A script that inserts consecutive numbers into the database, and prints each once its commit is
+/// acknowledged. `stdbuf` keeps `psql` from buffering the output.
 const COUNT: &str = "yes 'insert into told default values returning n;' | stdbuf -oL psql -qAt";
 
-/// Number of power cuts. `BERTH_LONG=1` uses enough to give real confidence.
+/// Number of simulated power cuts. The `--long` run uses many more, for confidence that no commit
+/// is ever lost.
 fn cuts() -> usize {
     by_length(1, 50)
 }
 
-/// Loads the database until some commits are acknowledged, then calls `end`, which must stop the
-/// container. Returns all acknowledged numbers.
+/// Puts the database under load until some commits are acknowledged, then calls `end`, which must
+/// stop the container. Returns the numbers inserted by all acknowledged commits.
 fn work_until(cell: &Cell, docker: &Docker, end: impl FnOnce()) -> BTreeSet<u64> {
     let path = cell.state.path().join("told");
     let file = File::create(&path).expect("a file in the state directory");
@@ -45,7 +46,8 @@ fn work_until(cell: &Cell, docker: &Docker, end: impl FnOnce()) -> BTreeSet<u64>
         if count > 20 { Ok(()) } else { Err(format!("{count} commits")) }
     });
     end();
-    // Wait for the client, so that output in flight is included.
+    // Wait for the `docker exec` client to exit, so that the result includes commit
+    // acknowledgements that were still in transit.
     finish(client, "docker exec");
     acknowledged()
 }

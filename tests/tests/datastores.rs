@@ -43,8 +43,8 @@ fn run(cell: &Cell, name: &str) -> Value {
 #[test]
 fn faulty_datastore_raises_alarm_and_is_avoided_until_restored_or_forgotten() {
     let _claims = Claims::begin();
-    // Create both mounts before the cell, so that they are dropped after it. The tmpfs is large, so
-    // that it raises no space alarm.
+    // Create the tmpfs and its read-only view before the cell, so that they are unmounted after the
+    // cell is dropped. The tmpfs is large, so that it raises no low-space alarm.
     let files = Tmpfs::mount(64 << 10);
     let read_only = ReadOnly::view(files.path());
     let small = ["--hosts", "2", "--replicas", "1", "--hypervisor", "simulated"];

@@ -22,7 +22,8 @@ const DELTA_DISK: &str = "/delta";
 const NFS_VOLUME: &str = "/nfs";
 const STORAGE: [&str; 5] = ["/disk", "/shared", "/live", NFS_VOLUME, DELTA_DISK];
 const WAYS: [&str; 5] = ["closed", "open", "renamed", "mapped", "unmapped"];
-/// Each file holds the ID of its run this many times, so that it is larger than one page.
+/// Each test file contains the ID of the container run that wrote it, repeated this many times so
+/// that the file is larger than one page.
 const REPEATS: usize = 200;
 
 const WRITER: &str = r#"
@@ -72,7 +73,7 @@ while True:
 
 #[derive(Clone, Copy, PartialEq)]
 enum Effect {
-    /// The process gets its stop signal, and time to write once more.
+    /// The container's process gets its stop signal, and has time to write its files once more.
     Stops,
     Kills,
     /// The container is removed, together with its delta disk.
@@ -103,7 +104,7 @@ const REBOOT_ALL: &str = "berth host reboot h1 --policy freeze --no-wait; \
                           berth host undrain h1; berth host undrain h2";
 
 struct Site {
-    /// `None` while the cell is down.
+    /// The NFS server behind the NFS volume. `None` while the cell is down.
     nfs: Option<NfsServer>,
     cell: Cell,
     live: tempfile::TempDir,
@@ -121,8 +122,9 @@ fn unsynced_writes_survive_every_kind_of_stop_on_all_storage() {
     for (ending, effect) in ENDINGS {
         claim(ending);
         if ending.starts_with("kill") && !is_checked {
-            // Check for `writes-may-be-lost` events before the cell's processes are killed. Without
-            // a scheduler, a run ends without an exit status, which rightly raises that event.
+            // Assert that there is no `writes-may-be-lost` event yet, before the cases that kill
+            // the cell's processes. In those cases a run ends without an exit status, which
+            // correctly raises that event.
             let events = command_line::ok(&site.cell, 1, &["events"]);
             assert!(
                 events.contains("writer") && !events.contains("writes-may-be-lost"),
@@ -223,8 +225,8 @@ impl Site {
         intact.collect()
     }
 
-    /// Starts the writer and waits until the run after `last` has written. Returns that run's ID,
-    /// and the intact files that it found.
+    /// Starts the `writer` container and waits until a run other than `last` has written its files.
+    /// Returns the new run's ID, and the previous run's files that it found intact.
     fn start(&self, last: &str) -> (String, Vec<String>) {
         let docker = self.cell.docker(1);
         if docker.ok(&["ps", "--all", "--quiet"]).is_empty() {

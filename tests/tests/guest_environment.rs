@@ -61,8 +61,8 @@ fn check_embedded_dns(docker: &Docker) {
          nslookup -type=a app. 127.0.0.11",
     );
     assert!(output.contains(&format!("Address: {address}")), "{output}");
-    // A DNS query for the address of `app`, which is the last four bytes of the response. The
-    // writer keeps the pipe open until the response arrives.
+    // A raw DNS query for the address of `app`; the address is the last four bytes of the response.
+    // The script keeps `nc`'s input open until the response arrives.
     let query = r"\0\25id\1\0\0\1\0\0\0\0\0\0\3app\0\0\1\0\1";
     let script = format!(
         "(printf '{query}'; until [ -s /tmp/answer ]; do :; done) | nc 127.0.0.11 53 >/tmp/answer
@@ -115,7 +115,8 @@ fn check_quick_host_reboot(cell: &Cell, docker: &Docker) {
     );
     let state = || docker.ok(&["inspect", "-f", "{{.State.Status}} {{.State.StartedAt}}", "box"]);
     let before = state();
-    // Kill the node last, so that `berth up` cannot start a new node that finds the guest alive.
+    // Freeze the host's processes, kill its hypervisors, and only then kill the node. Otherwise
+    // `berth up` could start a new node that finds the guest still alive.
     let host = &Host::all(cell)[0];
     host.signal(cell, Signal::STOP);
     cell.kill_hypervisors();

@@ -81,7 +81,7 @@ fn run_scenario(name: &str, port_base: u16, driver: &str) {
     leftovers::await_none(&cell);
     docker.ok(&["network", "prune", "-f"]);
     assert_eq!(custom_network_count(&docker), 0);
-    // The filter keeps UDP flow entries for a minute.
+    // Allow two minutes, because the nftables filter keeps its record of UDP peers for one minute.
     wait::until(
         Duration::from_secs(120),
         "the hosts' kernels have no state for the removed networks",
@@ -93,8 +93,8 @@ fn run_scenario(name: &str, port_base: u16, driver: &str) {
     leftovers::await_none(&cell);
 }
 
-/// Returns one curl command that creates the networks sequentially. A `docker network create`
-/// process per network would cost more than the cell's own work.
+/// Returns one curl command that creates the networks sequentially. Spawning `docker network
+/// create` for each network would take more time than the cell needs to create it.
 fn create(docker: &Docker, names: &[String]) -> Command {
     let url = format!("{}/networks/create", docker.host.replace("tcp:", "http:"));
     let mut curl = Command::new("curl");

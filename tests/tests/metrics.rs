@@ -196,8 +196,8 @@ fn dashboards_are_well_formed_and_use_only_declared_variables() {
         for expression in expressions(&dashboard) {
             let mut uses = expression.split('$').skip(1);
             assert!(uses.all(|it| known.iter().any(|name| it.starts_with(name))), "{expression}");
-            // A query of per-VM metrics must filter by one of these variables, or it would read a
-            // series for every container VM in the cell.
+            // A query of per-VM metrics must filter by cluster, host or endpoint, or it would read
+            // a series for every container VM in the cell.
             let is_narrow =
                 ["$cluster", "$host", "$endpoint"].iter().any(|it| expression.contains(it));
             let reads_vms =
@@ -227,7 +227,8 @@ fn dashboards() -> [(&'static str, Value); 5] {
     DASHBOARDS.map(|(file, text)| (file, serde_json::from_str(text).expect(file)))
 }
 
-/// The name and query of each variable, other than the data source.
+/// The name and query of each of the dashboard's template variables, except the data source
+/// variable.
 fn variables(dashboard: &Value) -> impl Iterator<Item = (&str, &str)> {
     let all = dashboard["templating"]["list"].as_array().expect("variables").iter();
     all.filter(|it| it["type"] == "query").map(|it| {

@@ -118,7 +118,8 @@ fn check_idle_vm(cell: &Cell, hosts: &[Host]) {
     claim("an idle 256 MiB VM migrates back and forth");
     let docker = cell.docker(1);
     docker.ok(&["run", "-d", "--name", "idle", "-m", "128m", "redis", "sleep", "infinity"]);
-    // A second network appears as a VLAN in the guest.
+    // Attach a second network, which appears as a VLAN in the guest, to check that it also works
+    // after the migrations.
     docker.ok(&["network", "create", "--subnet", "10.78.0.0/24", "second"]);
     docker.ok(&["network", "connect", "second", "idle"]);
     back_and_forth(cell, hosts, ("idle", rounds(21)), || await_hypervisors(cell, 1));

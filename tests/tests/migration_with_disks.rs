@@ -172,8 +172,8 @@ impl Scenario {
         assert_eq!(self.cell.hypervisors(), own);
     }
 
-    /// Migrates a container whose only local disk is a volume. Must be called after the counter
-    /// container has stopped.
+    /// Migrates a container whose only disk on a local datastore is a volume. Must be called after
+    /// the container that runs `SCRIPT` has stopped.
     fn check_volume_only_migration(&self, home: &str, other: &str, counted: &str) {
         claim("a local volume is migrated even if the delta disk is on a shared datastore");
         let (docker, shared) = (self.cell.docker(1), self.cell.datastore("shared"));
@@ -237,8 +237,8 @@ impl Scenario {
         })
     }
 
-    /// Asserts that the container keeps counting on `host` with exactly one hypervisor, and that
-    /// the other host has none of its files.
+    /// Asserts that the container runs on `host` with exactly one hypervisor and keeps incrementing
+    /// its counter, and that the other host has none of its files.
     fn assert_running_on(&self, host: &str) {
         assert_eq!(host_of(&self.cell, "counter"), host);
         let log_length = || self.cell.docker(1).run(&["logs", "counter"]).stdout.len();

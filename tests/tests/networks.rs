@@ -33,8 +33,9 @@ const ELSEWHERE: &str = "203.0.113.9";
 const LONG_TIMEOUT: u32 = 10;
 const SHORT_TIMEOUT: u32 = 2;
 
-/// Busybox has no UDP server. Its `tftp` client accepts a file from the first peer that responds,
-/// on an ephemeral port, so the ephemeral range is narrowed to this port.
+/// The port on which a guest receives UDP. Busybox has no UDP server, but its `tftp` client accepts
+/// a file from the first peer that responds. That client listens on an ephemeral port, so the test
+/// narrows the guest's ephemeral range to this port.
 const UDP_PORT: u16 = 40_000;
 const FETCH: &str = "until tftp -g -r any -l /heard 127.0.0.1 9; do sleep 1; done";
 
@@ -258,8 +259,8 @@ impl Scenario {
         claim("a port range uses its first free port, and -P allocates an ephemeral port");
         assert_eq!(self.published("near"), self.port + 1);
         assert_eq!(shell::ask(self.port + 1, "hostname"), "near");
-        // Check through the gateway, because another test's cell may hold the same port on the test
-        // machine.
+        // Reach the allocated port through a guest's gateway and not through localhost, because
+        // another test's cell may hold the same port on the test machine.
         let allocated = self.published("far");
         assert!(allocated >= 32_768, "{allocated}");
         assert_eq!(self.ask_gateway("other", allocated), "far");
@@ -328,7 +329,8 @@ impl Scenario {
             let before = dropped().expect("nodes report dropped frames");
             let outcome = self.docker.run(&["exec", "--privileged", "thief", "sh", "-c", &script]);
             assert!(outcome.stdout.contains(" 0 packets received"), "{reason}: {outcome:?}");
-            // The drop counter proves that the frames were sent.
+            // Check the switch's drop counter, which proves that the guest really sent the spoofed
+            // frames.
             wait::until(Duration::from_secs(30), "the dropped frame is counted", || {
                 let now = dropped()?;
                 if now > before { Ok(()) } else { Err(format!("{metric} is {now}")) }
@@ -381,7 +383,7 @@ impl Scenario {
         assert_eq!(self.exec("far", again), received);
     }
 
-    /// Waits until another mebibyte of the transfer has arrived.
+    /// Waits until another mebibyte of the running guest-to-guest transfer has arrived.
     fn await_more(&self) {
         let received = || -> u64 {
             let bytes = self.exec("one", "awk '$1 == \"eth0:\" {print $2}' /proc/net/dev");

@@ -13,8 +13,9 @@ fn container_over_memory_limit_is_oom_killed_without_hanging() {
     let archive = Cell::image_archive("busybox");
     docker.ok(&["load", "-i", archive.to_str().expect("a text path")]);
 
-    // The kernel kills some of these containers immediately. Others thrash on their own program's
-    // pages, which the kernel counts as progress, so the guest agent must kill them.
+    // The guest kernel's OOM killer ends some of these containers immediately. Others thrash: the
+    // kernel keeps evicting their program's pages and counts that as successful reclaim, so the
+    // guest agent must kill them.
     let script = "head -c 100m /dev/zero | tail >/dev/null";
     let names: Vec<String> =
         (0..by_length(3, 6)).map(|number| format!("starved-{number}")).collect();

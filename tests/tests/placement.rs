@@ -230,13 +230,14 @@ fn events(cell: &Cell) {
     }
 }
 
-/// Returns the id and data of the first `count` events after the revision `after`.
+/// Reads the event stream, and returns the id and data of the first `count` events after the
+/// revision `after`.
 fn stream(cell: &Cell, replica: u16, after: &str, count: usize) -> Vec<(String, String)> {
     let mut curl = Command::new("curl");
     curl.args(["--silent", "--no-buffer", "--max-time", "5", "-H", "accept: text/event-stream"]);
     curl.args(["-H", &format!("last-event-id: {after}")]);
     curl.arg(format!("{}/v1/events", cell.api(replica)));
-    // The stream never ends, so curl exits on its time limit.
+    // The event stream never ends, so curl exits when its time limit expires.
     let output = curl.output().expect("curl is on PATH");
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     let mut messages = Vec::new();

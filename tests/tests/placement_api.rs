@@ -11,7 +11,8 @@ use berth_tests::cell::{Cell, fetch, few_starts};
 use berth_tests::{by_length, from_environment, wait};
 use serde_json::{Value, json};
 
-/// Number of generated requests per operation and phase. `--long` uses more.
+/// Number of requests that Schemathesis generates per API operation and test phase. `--long` uses
+/// more.
 const EXAMPLES: &str = "15";
 const EXAMPLES_LONG: &str = "200";
 /// A fixed seed, so that a failure is reproducible.
@@ -106,7 +107,8 @@ fn operations(document: &Value) -> BTreeSet<(String, String)> {
     found
 }
 
-/// The operations that have returned a 2xx status.
+/// The method and path of each API operation that has returned a 2xx status, according to the
+/// server's metrics.
 fn successes(metrics: &str) -> BTreeSet<(String, String)> {
     let label = |line: &str, name: &str| {
         let (_, rest) = line.split_once(&format!("{name}=\""))?;
@@ -153,7 +155,7 @@ fn schemathesis(directory: &Path, address: &str, phases: &str) -> Result<(), Str
     if output.status.success() { Ok(()) } else { Err(report) }
 }
 
-/// Checks the document as clients fetch it from a real cell.
+/// Checks the OpenAPI document that a real cell serves to clients.
 #[test]
 fn openapi_document_is_3_1_and_errors_use_problem_json() {
     let cell = Cell::up_with("ad", 18200, few_starts());

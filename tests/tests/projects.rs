@@ -15,7 +15,8 @@ const TIMEOUT: Duration = Duration::from_secs(240);
 const NGINX_PORT: u16 = 25980;
 const APP_PORT: u16 = 25981;
 
-/// The test image lacks the official image's entry point, which sets the password.
+/// A Compose override that sets PostgreSQL's password from the secret. The official image's entry
+/// point does that, but the test image lacks it.
 const POSTGRES_ENTRY_POINT: &str = r#"
 services:
   db:
@@ -57,8 +58,8 @@ fn example_compose_projects_run_unmodified() {
     if ran_as_root() {
         return;
     }
-    // Use the kernel driver here, because the test module `shared_volumes` covers file servers with
-    // the default driver.
+    // Use the kernel network driver here, because the test module `shared_volumes` already tests
+    // file servers with the default driver.
     let options = ["--replicas", "1", "--hosts", "2", "--network-driver", "kernel"];
     let cell = Cell::up_with("ex", 25900, &options);
     let docker = cell.docker(1);
@@ -132,7 +133,8 @@ impl Projects {
         self.ok(project, "compose up -d --pull never");
         let password = std::fs::read_to_string(self.path("postgres-secret/password.txt"));
         let password = password.expect("the secret").trim().to_owned();
-        // Pass the script on stdin, because an exec's arguments are recorded in its event.
+        // Pass the script on stdin to keep the password out of the cell's logs: the arguments of an
+        // exec are recorded in its event.
         let script =
             format!("PGPASSWORD={password} psql -h 127.0.0.1 -U postgres -Atc 'select 6 * 7'");
         wait::until(TIMEOUT, "the password is accepted", || {

@@ -30,7 +30,8 @@ const PROJECT: &str = "services:
     working_dir: /data
     volumes: [./data:/data, ./filler:/filler]
 ";
-/// Prints each file's name and its runs of equal lines.
+/// A script that prints each test file's name and its `uniq -c` output: each repeated line with its
+/// count.
 const LIST: &str =
     "for name in a b c d/e d/f; do [ ! -e $name ] || echo $name $(uniq -c $name); done";
 
@@ -52,7 +53,7 @@ enum Step {
     ContainerWrite,
     ContainerDelete,
     Run(Transfer),
-    /// The connection is cut, and the transfer is repeated.
+    /// Cuts the connection during a push or pull, and then retries the transfer.
     Cut(Transfer),
     PushToFullVolume,
     PushFromAnotherCheckout,
@@ -83,12 +84,13 @@ const ROUND: [(Step, usize); 15] = [
 struct Model {
     local: Files,
     remote: Files,
-    /// The files as of the last push or pull.
+    /// The files as of the last push or pull, against which conflicts are detected.
     base: Files,
 }
 
 impl Model {
-    /// Applies a transfer to the model, and returns whether there was a conflict.
+    /// Applies a push or pull to the test's model of the local and remote files, and returns
+    /// whether there was a conflict.
     fn transfer(&mut self, transfer: Transfer) -> bool {
         let mut conflict = false;
         for name in NAMES {
@@ -247,7 +249,8 @@ impl Walk {
         self.retry(transfer);
     }
 
-    /// After a failed transfer each file is wholly old or wholly new, and a retry completes the work.
+    /// Asserts that a failed push or pull left each file wholly old or wholly new, and that a retry
+    /// completes the transfer.
     fn retry(&mut self, transfer: Transfer) {
         let mut complete = self.model.clone();
         complete.transfer(transfer);
@@ -308,8 +311,8 @@ impl Walk {
         (self.model.remote, self.model.base) = (self.model.local.clone(), self.model.local.clone());
     }
 
-    /// Waits until each file matches one of the two models. The container's attribute cache can
-    /// delay the effect of a push.
+    /// Waits until each file has the contents that either `old` or `new` predicts. The container's
+    /// file attribute cache can delay the effect of a push.
     fn await_either(&self, old: &Model, new: &Model) {
         let check = |side: &str, listed: String, versions: [&Files; 2]| {
             let is_expected = |name: &&str| {

@@ -25,7 +25,8 @@ const EXIT_CODE: i32 = 7;
 
 type Claim = (&'static str, fn(&Cell));
 
-/// The order matters: the volumes are read before the stopped container writes to them again.
+/// The named checks of an old release's state. The order matters: `check_volumes` reads the volumes
+/// before `check_stopped_container` writes to them again.
 const CLAIMS: [Claim; 5] = [
     ("snapshot", check_snapshot_objects),
     ("log", check_log_objects),
@@ -112,7 +113,8 @@ fn check_log_objects(cell: &Cell) {
     assert_eq!(inspect(cell, "container", "created")["State"]["Status"], "created");
 }
 
-/// The container ran twice. The volume snapshot and the volume backup were taken in between.
+/// Checks the volumes that an old release wrote. Their container ran twice, and the volume snapshot
+/// and backup were taken between the two runs.
 fn check_volumes(cell: &Cell) {
     let backups = berth(cell, "volume backups --endpoint default --from backups");
     let backup = backups[0]["backup"].as_str().unwrap_or_else(|| panic!("{backups}"));
@@ -131,7 +133,8 @@ fn check_volumes(cell: &Cell) {
     assert_eq!(found, lines.concat().trim_end());
 }
 
-/// `docker save` exercises the layers, and a new container exercises the base disk.
+/// Checks the image that an old release stored: `docker save` reads its layers, and a new container
+/// reads its base disk.
 fn check_image(cell: &Cell) {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let saved = directory.path().join("image.tar");
@@ -172,7 +175,8 @@ fn check_tenant(cell: &Cell) {
     assert_eq!((&vm["endpoint"], &vm["host"]), (&json!("tenant"), &json!("h2")), "{vm}");
 }
 
-/// Requires the busybox image, which an earlier check loads.
+/// Checks the shared volume and pushed files that an old release stored. Requires the busybox
+/// image, which `check_volumes` loads.
 fn check_shared_and_pushed_files(cell: &Cell) {
     let list = format!("files ls {FILES}/conf {FILES}/live -o json");
     let listed = cell.docker(1).run_in(cell.state.path(), &from_environment("BERTH_BIN"), &list);
@@ -218,7 +222,7 @@ fn unpack(release: &Path, state: &Path) {
     succeed(Command::new("tar").arg("-xzf").arg(release.join("state.tar.gz")).arg("-C").arg(state));
 }
 
-/// Returns the standard output.
+/// Runs a command, asserts that it succeeds, and returns its standard output.
 fn succeed(command: &mut Command) -> Vec<u8> {
     let output = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
     assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));

@@ -250,10 +250,12 @@ fn scheduler_lost_with_disk_is_replaced_in_one_command() {
     let endpoints = schedulers.berth(&["get", "endpoints", "--api", &schedulers.api(4)]);
     assert!(endpoints.contains("before") && endpoints.contains("after"), "{endpoints}");
 
-    // The dead replica is still a member, so removing a live replica would lose the quorum.
+    // Replica 1 is dead but still a Raft member, so removing the live replica 2 would lose the
+    // quorum and must be refused.
     refused(&berth(&["replica", "remove", "2", "--api", &schedulers.api(4)]), "without replica 2");
 
-    // Replace a replica in two steps, after which the cell survives another loss.
+    // Replace the dead replica in two steps, `remove` and then `add`, and check that the cell
+    // survives the loss of another replica.
     schedulers.berth(&["replica", "remove", "1"]);
     assert_eq!(schedulers.ids(), [2, 4]);
     schedulers.start(5, "");

@@ -18,7 +18,7 @@ struct Scheduler(Option<Child>);
 impl Drop for Scheduler {
     fn drop(&mut self) {
         if let Some(mut child) = self.0.take() {
-            // The process may have exited already.
+            // Ignore errors, because the scheduler may have exited already.
             let _ = child.kill();
             let _ = child.wait();
         }
@@ -135,7 +135,8 @@ fn restored_cell_adopts_running_vms_and_changes_nothing_during_roll_call() {
     for pid in cell.pids("scheduler", None) {
         signal(pid, "-KILL");
     }
-    // Freeze one node, so that it cannot answer the roll call.
+    // Stop one node with SIGSTOP, so that it cannot report its VMs to the restored cell during the
+    // roll call.
     let absent = cell.pids("node", Some(3))[0];
     signal(absent, "-STOP");
     let data = cell.state.path().join("restored");
@@ -161,8 +162,8 @@ fn restored_cell_adopts_running_vms_and_changes_nothing_during_roll_call() {
         if view["roll_call"].is_null() { Ok(()) } else { Err(view.to_string()) }
     });
 
-    // Resume the node that `berth host give-up` excluded from the roll call. The node must report
-    // its VMs before it receives an assignment.
+    // Resume the stopped node, which the cell no longer waits for after `berth host give-up`. The
+    // node must report its running VMs before the cell sends it a list of VMs to run.
     signal(absent, "-CONT");
     let names: BTreeSet<&str> = ["one", "two", "three", "later"].into();
     wait::until(Duration::from_secs(60), "all four containers are listed as running", || {

@@ -14,10 +14,11 @@ use berth_tests::schedulers::{HOST, NODE_METRICS, READY_TIMEOUT, REPLICAS, Sched
 use berth_tests::{from_environment, wait};
 
 const CLIENTS: usize = 2;
-/// Number of writes that must be accepted between two steps.
+/// Number of client writes that must be accepted between two steps of the upgrade.
 const WRITES_PER_STEP: usize = 20;
-/// A write outage of this length is tolerated on a busy test machine, even if the leader's death
-/// caused a shorter outage. Hosts are not yet marked silent by then.
+/// A write outage up to this length is always tolerated during the upgrade, because the test
+/// machine may be busy. A longer outage must not exceed the outage after the leader's death. Hosts
+/// are not yet marked unresponsive after this time.
 const PAUSE_TOLERATED: Duration = Duration::from_secs(5);
 
 fn cell(caller: &Caller) -> Result<CellView, String> {
@@ -93,13 +94,14 @@ fn rolling_upgrade_under_load_loses_no_acknowledged_write() {
         cell if cell.feature_level == newest => Ok(()),
         cell => Err(format!("{} of {newest}", cell.feature_level)),
     });
-    // The previous release is refused only if the current build has added a feature level.
+    // Check that a scheduler of the previous release refuses to start in the upgraded cell. This
+    // applies only if the current build has raised the cell's feature level.
     if newest > level {
         schedulers.stop(0);
         schedulers.restart_with(&old, 0);
         let log = schedulers.await_failure(0);
-        // The old release stops at the log entry that raises the level, or at a snapshot of the new
-        // release.
+        // The old scheduler exits when it reads either the Raft entry that raises the feature level
+        // or a snapshot written by the new release.
         let refused = log.contains(&format!("the cell is at feature level {newest}"))
             || log.contains("run the release that wrote it or a newer one");
         assert!(refused, "{log}");

@@ -110,7 +110,8 @@ fn init_and_join_create_cell_that_docker_reaches_over_tls() {
     let printed = first.set_up(&["init", "--name", "h1"], &HOST).expect_success("init");
     let [as_host, as_second, as_third] = &join_commands(&printed)[..] else { panic!("{printed}") };
     host.set_up(as_host, &["--name", "h2", HOST[0], HOST[1]]).expect_success("a host joins");
-    // The token is single-use. Neither a rejected join nor a join with `--no-start` may use it up.
+    // A join token can be used only once. Neither a rejected join nor a join with `--no-start` may
+    // consume it.
     let as_no_scheduler: Vec<&str> =
         as_second.iter().copied().filter(|it| *it != "--scheduler").collect();
     refused(&second.set_up(&as_no_scheduler, &HOST), "with --scheduler");

@@ -160,7 +160,8 @@ fn writes(docker: &Docker) -> usize {
 
 fn await_write(docker: &Docker) {
     let before = writes(docker);
-    // One write may have been synced but not printed yet.
+    // Wait for two more lines of output, because the first may report a write that was synced
+    // before this call.
     wait::until(TIMEOUT, "the writer resumes writing", || {
         if writes(docker) > before + 1 { Ok(()) } else { Err(format!("{before} writes")) }
     });

@@ -14,8 +14,8 @@ use serde_json::Value;
 #[test]
 fn docker_runs_containers_as_virtual_machines_on_three_hosts() {
     let _claims = Claims::begin();
-    // Use a user's defaults for the accelerator and the spares. Other tests override both to save
-    // time.
+    // Use the production defaults for the accelerator (KVM or TCG) and the number of spare VMs.
+    // Other tests override both to save time.
     let cell = Cell::up_with("fl", 17100, &["--accelerator", "probe", "--spares", "8"]);
     let docker = cell.docker(1);
 
@@ -106,8 +106,8 @@ fn check_run_options(docker: &Docker) {
 
 fn check_terminal_resize(docker: &Docker) {
     claim("docker run -it passes on the terminal's size and later resizes");
-    // `script` gives the client a terminal. `stty` sets its size at the start, and again after the
-    // container has read the first size.
+    // The `script` program gives the Docker client a terminal. `stty` sets the terminal's size at
+    // the start, and again after the container has read the first size.
     let run = "stty rows 33 cols 101; docker run --rm -it --name tty busybox sh -c \
                'until [ \"$(stty size)\" = \"33 101\" ]; do :; done; echo first; \
                 until [ \"$(stty size)\" = \"44 120\" ]; do :; done; echo second'";
@@ -156,7 +156,7 @@ fn check_redis_and_nginx(docker: &Docker) {
     let script = "nginx; exec 3<>/dev/tcp/127.0.0.1/80; \
                   printf 'GET / HTTP/1.0\\r\\n\\r\\n' >&3; head -1 <&3";
     let out = docker.ok(&["run", "--rm", "nginx", "bash", "-c", script]);
-    // The output also contains nginx's access log.
+    // Search for the status line, because the container's output also contains nginx's access log.
     assert!(out.lines().any(|line| line.trim() == "HTTP/1.1 200 OK"), "{out}");
 }
 

@@ -22,8 +22,9 @@ use berth_tests::{leftovers, wait};
 /// Two hours have about 800 rounds, so the test detects a leak of 20 KiB per round, or 3 KiB per VM
 /// start.
 const MEMORY_GROWTH_KIB: u64 = 16 << 10;
-/// Allowed growth since the first sample, both in files and in open descriptors. Each of up to 16
-/// spare VMs has six files, and its node holds a few open. The schedulers' logs add some more.
+/// Allowed growth since the first measurement, both in the number of files in the state directory
+/// and in open descriptors. Each of up to 16 spare VMs has six files, and its node holds a few
+/// open. The schedulers' logs add some more.
 const FILE_GROWTH: usize = 200;
 
 fn duration() -> Duration {
@@ -81,7 +82,8 @@ fn soak_test_leaks_no_memory_files_or_processes() {
     eprintln!("{round} rounds, idle: {last}");
 }
 
-/// Runs one round. Changes made through one replica's endpoint are checked through the other.
+/// Runs one round of typical container operations. Changes made through one replica (`docker`) are
+/// checked through another (`other`).
 fn run_round(docker: &Docker, other: &Docker, round: usize, directory: &Path) {
     let keep = format!("echo {round} > /kept/number; {}", script(round));
     let run = ["run", "--rm", "-m", "64m", "-v", "kept:/kept", "busybox", "sh", "-c", &keep];
@@ -160,6 +162,8 @@ fn script(number: usize) -> String {
     format!("echo {number}; exit {}", number % 100)
 }
 
+/// Waits for the client of the container that runs `script(number)`, and checks its result.
+///
 /// # Panics
 /// If the client's output or exit code does not match [`script`].
 fn assert_script_result(client: Child, number: usize) {

@@ -154,7 +154,8 @@ fn tenants_are_isolated_and_database_migrates_between_clusters() {
 }
 
 impl Tenant {
-    /// Creates the endpoint on the first replica, and uses it on `replica`.
+    /// Creates the tenant's endpoint through the first replica, and returns a tenant whose client
+    /// connects to `replica`.
     fn create(cell: &Cell, name: &'static str, replica: u16, port: u16) -> Tenant {
         let config = tempfile::tempdir_in(cell.state.path()).expect("a directory").keep();
         let ports = format!("{port}-{}", port + 9);

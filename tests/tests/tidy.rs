@@ -195,7 +195,8 @@ fn pure_zones_use_no_forbidden_apis() {
     assert!(violations.is_empty(), "pure zones must not use:\n{}", violations.join("\n"));
 }
 
-/// The Rust files of a zone: everything in the folder `zone`, and the file `zone.rs`.
+/// The Rust files of a pure zone, whose code must be deterministic and free of I/O: everything in
+/// the folder `zone`, and the file `zone.rs`.
 fn zone_files(zone: &str) -> Vec<PathBuf> {
     let folder = root().join(zone);
     let mut files = if folder.is_dir() { rust_files(&folder) } else { Vec::new() };
@@ -368,7 +369,8 @@ fn every_dependency_has_allowed_licence() {
     assert!(violations.is_empty(), "licences not on the list:\n{}", violations.join("\n"));
 }
 
-/// An SPDX expression is allowed if each AND part has an allowed alternative.
+/// Whether an SPDX licence expression is acceptable: each AND operand must have at least one
+/// allowed OR alternative.
 fn licence_allowed(expression: &str) -> bool {
     expression
         .replace('/', " OR ")

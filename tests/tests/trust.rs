@@ -13,7 +13,7 @@ use berth_tests::namespaces::{NamespaceHandle, ip, ran_as_root};
 use berth_tests::outside::{Outside, protected_addresses, reachable_addresses};
 use berth_tests::{by_length, command_line, leftovers, shell, wait};
 
-/// Each level, and whether it allows these connections: container to outside, peer to an
+/// Each trust level, and whether it allows these connections: container to outside, peer to an
 /// unpublished port, peer to a published port, outside to a published port, and outside to an
 /// unpublished port.
 const LEVELS: [(&str, [bool; 5]); 5] = [
@@ -83,7 +83,8 @@ fn levels(name: &str, port_base: u16, driver: &str) {
     let cell = Cell::up_with(name, port_base, &arguments);
     let outside = Outside::create(&cell);
     outside.ip(&["addr", "add", &format!("{REMOTE_ADDRESS}/32"), "dev", "lo"]);
-    // Like a real router, the external machine must send ARP requests from its on-link address.
+    // Make the simulated external machine send ARP requests from its address on the shared subnet,
+    // as a real router does.
     let announce = "echo 2 > /proc/sys/net/ipv4/conf/all/arp_announce";
     let announced = outside.command("sh").args(["-c", announce]).status();
     assert!(announced.is_ok_and(|status| status.success()), "{announce}");
@@ -138,8 +139,8 @@ fn levels(name: &str, port_base: u16, driver: &str) {
             ("outside", target, PUBLISHED, outside_at_port),
             ("outside", target, OTHER, outsider),
         ];
-        // Retry until all allowed connections succeed. A forbidden connection fails the test in any
-        // round.
+        // Retry until all allowed connections succeed. The test fails if a forbidden connection
+        // succeeds in any attempt.
         wait::until(
             Duration::from_secs(90),
             &format!("{driver}, {level}: all allowed connections succeed"),
@@ -179,7 +180,8 @@ fn levels(name: &str, port_base: u16, driver: &str) {
 
 fn remove_containers(cell: &Cell, docker: &Docker) {
     docker.ok(&["rm", "-f", "target", "near", "far"]);
-    // `rm` may return before a slow host has finished, and the network stays in use until then.
+    // Wait until the containers are really gone: `docker rm` may return before a slow host has
+    // removed them, and their network stays in use until then.
     leftovers::await_none(cell);
 }
 
@@ -197,7 +199,8 @@ impl Network {
         let Network { level, subnet } = self;
         let (cidr, gateway) = (format!("{subnet}.0/24"), format!("{subnet}.1"));
         outside.ip(&["addr", "add", &format!("{gateway}/24"), "dev", "eth0"]);
-        // The external machine's own connections use the remote address as their source.
+        // Make the external machine connect to this network from `REMOTE_ADDRESS`, so that the
+        // containers see an address outside their subnet.
         outside.ip(&["route", "replace", &cidr, "dev", "eth0", "src", REMOTE_ADDRESS]);
         let set = ["network", "set", level, "--endpoint", "default", "--uplink", "lan"];
         let plan = ["--subnet", &cidr, "--gateway", &gateway, "--trust", level];
@@ -242,8 +245,8 @@ fn probes(address: &str, port: u16) -> [String; 2] {
     ["tcp", "udp"].map(|kind| format!("{kind},{address}:{port}"))
 }
 
-/// Returns the probes that get a response. `perl` is a command that runs Perl at the probes'
-/// source.
+/// Returns the entries of `all` that get a response. `perl` is a command that runs Perl in the
+/// container or machine from which the connections are made.
 fn responding_probes(perl: Command, all: &[String]) -> BTreeSet<String> {
     collect_responses(spawn_probes(perl, all))
 }

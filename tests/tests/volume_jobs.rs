@@ -15,7 +15,8 @@ use serde_json::Value;
 
 /// The backup store that `berth up` configures on each host.
 const STORE: &str = "backups";
-/// Verifies the counter log that earlier runs synced, then continues counting.
+/// A script that verifies the consecutive numbers that earlier runs synced to `/data/log`, and then
+/// keeps appending, syncing and printing the next number.
 const COUNT: &str = "touch /data/log; n=$(wc -l < /data/log); seq $n | cmp - /data/log && echo found $n; \
                      while :; do n=$((n+1)); echo $n >> /data/log; sync; echo $n; done";
 
@@ -161,8 +162,9 @@ fn volume_moves_and_datastore_drains_lose_no_data() {
     independently(|| check_snapshot_schedule(&cell, &docker));
 }
 
-/// Waits until run number `runs` of the counter container has made progress. Returns the line count
-/// that the run found at its start, and the current count.
+/// Waits until the container that runs `COUNT` has started `runs` times and is counting again.
+/// Returns the number of lines that the latest run found in its log file at startup, and the
+/// current number.
 fn await_counter(docker: &Docker, runs: usize) -> (u64, u64) {
     wait::until(Duration::from_secs(60), "the container keeps counting", || {
         let log = docker.ok(&["logs", "busy"]);
@@ -178,8 +180,8 @@ fn await_counter(docker: &Docker, runs: usize) -> (u64, u64) {
     })
 }
 
-/// Cuts the power during the counter container's first run and restarts it. Returns the line count
-/// that the second run found.
+/// Kills the hypervisor during the first run of the container that runs `COUNT`, and restarts the
+/// container. Returns the number of lines that the second run found in its log file.
 fn check_after_a_power_cut(cell: &Cell, docker: &Docker) -> u64 {
     cell.kill_hypervisors();
     assert_eq!(docker.ok(&["wait", "busy"]), "255");
@@ -208,7 +210,8 @@ fn check_move_in_use(cell: &Cell, docker: &Docker) {
         let start = docker.run(&["start", "busy"]);
         match start.code {
             Some(0) => Ok(()),
-            // The fleet's record of the volume lags briefly behind the disk's move.
+            // Retry on this error: the fleet records the volume's new datastore only shortly after
+            // the disk has moved.
             _ if start.stderr.contains("was just moved") => Err(start.stderr),
             _ => panic!("{start:?}"),
         }
@@ -290,8 +293,8 @@ fn check_datastore_drain(cell: &Cell, docker: &Docker) {
     assert_eq!(volume(cell, "held")["datastore"], "shared");
 }
 
-/// The first snapshot is taken immediately, and later snapshots every five minutes. Only with
-/// `BERTH_LONG=1` are there enough for the oldest to be deleted.
+/// Checks a snapshot schedule. The first snapshot is taken immediately, and later snapshots every
+/// five minutes. Only with `BERTH_LONG=1` does the test wait until retention deletes the oldest.
 fn check_snapshot_schedule(cell: &Cell, docker: &Docker) {
     claim("a schedule snapshots the volumes that it selects and keeps the newest two");
     let wanted = by_length(1, 3);

@@ -11,8 +11,8 @@ use berth_tests::{by_length, command_line, leftovers, wait};
 const SMALL: [&str; 4] = ["--hosts", "1", "--replicas", "1"];
 /// The names of the two containers that compete for one volume.
 const NAMES: [&str; 2] = ["one", "two"];
-/// The host of each container. They differ, so that every change of writer is also a change of
-/// host.
+/// The host of each container in `NAMES`. The hosts differ, so that whenever the other container
+/// takes over the volume, the volume also changes hosts.
 const HOSTS: [&str; 2] = ["h1", "h2"];
 
 fn load(docker: &Docker, image: &str) {
@@ -31,9 +31,9 @@ fn create_apart(cell: &Cell, docker: &Docker, command: &[&str]) {
     }
 }
 
-/// Starts both containers concurrently through different schedulers, `rounds` times. Exactly one
-/// must run, on its own host, and the other must be refused with the reason. `inspect` is called
-/// with the winner.
+/// Starts the two containers that share a volume concurrently through different schedulers,
+/// `rounds` times. Exactly one must run, on its own host, and the other must be refused because the
+/// volume is in use. `inspect` is called with the container that runs.
 fn race(cell: &Cell, rounds: usize, inspect: impl Fn(&str, usize)) {
     let clients = [cell.docker(1), cell.docker(2)];
     for round in 1..=rounds {

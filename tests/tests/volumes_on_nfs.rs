@@ -31,8 +31,8 @@ fn containers_share_nfs_volume_and_survive_server_hang() {
     docker.ok(&["volume", "create", "-o", "VolumeStore=files", "shared"]);
 
     claim("two containers on two hosts write the volume concurrently");
-    // The loop keeps writing to an open file, so that the file has cached data at any point where
-    // the loop may block on NFS.
+    // The loop keeps writing to a file that stays open, so that the guest has cached data for that
+    // file wherever the loop may block on the NFS server.
     let write = "while :; do echo; date +%s%N > /shared/$0; sleep 0.1; done > /shared/$0.open";
     let mount = ["-m", "64m", "-v", "shared:/shared", "busybox"];
     for (name, host) in [("one", "h1"), ("two", "h2")] {

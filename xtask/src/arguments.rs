@@ -79,7 +79,7 @@ pub enum Command {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct TestOptions {
     pub length: Length,
-    /// The parts of the long run to execute. Empty means all parts.
+    /// The names of the parts of `cargo xtask test --long` to run. Empty means all parts.
     pub parts: Vec<String>,
     /// Substrings of the test names to run. Empty means all tests.
     pub filters: Vec<String>,
@@ -95,7 +95,7 @@ pub enum Length {
     Full,
     /// One shard of the tests that `Full` adds to `Ordinary`, numbered from 1.
     Share(usize),
-    /// Every test, with higher counts and durations.
+    /// Every test, with more iterations and longer durations than in `Full`.
     Long,
 }
 
@@ -147,8 +147,8 @@ impl Command {
 
 const NO_INSTALL: &str = "--no-install";
 
-/// Strips a leading `--no-install`. Returns whether to install, and the arguments to pass on to the
-/// child program.
+/// Strips a leading `--no-install`. Returns whether to install missing packages, and the arguments
+/// to pass on to the child program.
 fn split_install_flag(mut rest: Vec<OsString>) -> (bool, Vec<OsString>) {
     let install = rest.first().is_none_or(|first| first != NO_INSTALL);
     if !install {

@@ -11,7 +11,7 @@ use crate::cargo::Workspace;
 use crate::packages::Apt;
 use crate::steps::Steps;
 
-/// Fetches the kernel, builds the agent, and returns the directory.
+/// Fetches the guest kernel, builds the guest agent, and returns the directory of the guest assets.
 pub fn prepare(
     steps: &mut Steps,
     workspace: &Workspace,

@@ -21,7 +21,8 @@ pub fn run(install: bool, arguments: Vec<OsString>) -> Result<()> {
     let (workspace, cache, apt) = (Workspace::find()?, Cache::open()?, Apt::new(install));
     let script = workspace.root.join("tests/bench/main.py");
     let mut steps = Steps::new();
-    // Without `--inputs`, the script only prints its help or the selected parts.
+    // Check the arguments first. Without `--inputs`, the benchmark script measures nothing and only
+    // prints its help or the selected benchmarks.
     let checked = capture(command("python3").arg("-B").arg(&script).args(&arguments))?;
     let Some(parts) = checked.strip_prefix("parts:") else {
         println!("{checked}");

@@ -17,9 +17,9 @@ use crate::steps::print_progress;
 pub const HOST_TARGET: &str = "x86_64-unknown-linux-gnu";
 const GUEST_FLAGS: &str = "-C target-feature=+crt-static -C relocation-model=static";
 
-/// Features that dev-dependencies turn on. Every development build names them, so that `up` and
-/// `test` compile each crate once; `xtask_up_and_xtask_test_build_dependencies_with_same_features`
-/// checks the list.
+/// Cargo features that dev-dependencies turn on. Every development build enables them explicitly,
+/// so that `cargo xtask up` and `cargo xtask test` share compiled crates. The test
+/// `xtask_up_and_xtask_test_build_dependencies_with_same_features` checks the list.
 const DEV_FEATURES: &str = "tokio/test-util,serde_json/unbounded_depth,berth-wire/planted,\
     berth-node/testing,berth-scheduler/testing";
 
@@ -88,7 +88,8 @@ impl Workspace {
     pub fn build_guest(&self) -> Result<PathBuf> {
         let user_flags = env::var("RUSTFLAGS").unwrap_or_default();
         let mut cargo = self.cargo(["build", "--profile", "guest", "--target", HOST_TARGET]);
-        // Quiet, because this build runs in parallel with the main build.
+        // Pass `--quiet`, so that this build's output does not interleave with that of the main
+        // build, which runs in parallel.
         cargo.args(["--package", "berth-guest", "--quiet"]);
         cargo.env("RUSTFLAGS", format!("{user_flags} {GUEST_FLAGS}").trim_start());
         succeed(cargo.env_remove("CARGO_ENCODED_RUSTFLAGS"))?;
@@ -98,7 +99,8 @@ impl Workspace {
     /// Builds the `berth` binary and returns its path.
     pub fn build_berth(&self, profile: Profile) -> Result<PathBuf> {
         match profile {
-            // Pass the agent in, or berth's build script would build it a second time.
+            // A release build embeds the guest agent. Supply a prebuilt agent, or berth's build
+            // script would build it a second time.
             Profile::Release => self.build_berth_with_agent(profile),
             Profile::Minimal | Profile::Dev => {
                 self.finish_berth(self.cargo(["build", "--package=berth"]), profile)
@@ -133,7 +135,8 @@ impl Workspace {
         Ok(self.target.join("debug/examples").join(name))
     }
 
-    /// Runs seeds 1 to `count` of the simulator, fully optimised; see `simulate/src/simulation`.
+    /// Runs the simulator, fully optimised, with each random seed from 1 to `count`; see
+    /// `simulate/src/simulation`.
     pub fn run_seeds(&self, count: u32) -> Result<()> {
         let mut cargo = self.cargo(["run", "--release", "--package=berth-simulate"]);
         succeed(cargo.args(["--example=seeds", "--", "1", &count.to_string()]))
@@ -156,8 +159,9 @@ impl Workspace {
         succeed(&mut self.cargo(["fmt", "--all", "--check"]))
     }
 
-    /// Lints every target, and the binary once more as `up` builds it. Clippy's messages are returned in
-    /// the error, because the output of the tests would bury them.
+    /// Runs Clippy on every target, and again on `berth` with the minimal profile of `cargo xtask
+    /// up`. Clippy's messages are returned in the error, because the output of concurrent tests
+    /// would bury them.
     pub fn check_lints(&self) -> Result<()> {
         let mut everything = self.dev(&["clippy", "--workspace", "--all-targets"]);
         let mut minimal = self.cargo(["clippy", "--package=berth"]);

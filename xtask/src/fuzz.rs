@@ -16,9 +16,9 @@ use crate::process::{capture, command};
 use crate::steps::print_progress;
 use crate::tools;
 
-/// The flags that `cargo bolero` passes for libFuzzer without a sanitizer. They all work on stable
-/// Rust. The last flag lets test programs without the harness link; those programs lack libFuzzer
-/// and are never run.
+/// The rustc flags that `cargo bolero` passes for libFuzzer without a sanitizer. They all work on
+/// stable Rust. The last flag ignores unresolved symbols, so that test programs without the fuzz
+/// harness still link; those programs lack libFuzzer and are never run.
 const FLAGS: &str = "--cfg fuzzing --cfg fuzzing_libfuzzer -Cpasses=sancov-module \
     -Cllvm-args=-sanitizer-coverage-inline-8bit-counters -Cllvm-args=-sanitizer-coverage-level=4 \
     -Cllvm-args=-sanitizer-coverage-pc-table -Cllvm-args=-sanitizer-coverage-trace-compares \
@@ -58,7 +58,8 @@ pub fn run(workspace: &Workspace, install: bool, packages: &[String]) -> Result<
                 if !passed {
                     failures.push(directory.join("log").display().to_string());
                 }
-                // A missing dictionary means that the test has no parser with this index.
+                // The harness writes a dictionary for each parser that it fuzzes, so a missing
+                // dictionary means that the test has no parser with this index.
                 if !directory.join("dictionary").exists() {
                     if passed {
                         fs::remove_dir_all(&directory)?;
@@ -77,7 +78,8 @@ pub fn run(workspace: &Workspace, install: bool, packages: &[String]) -> Result<
 }
 
 fn build(workspace: &Workspace, packages: &[String]) -> Result<Vec<Program>> {
-    // With `--target`, the flags do not reach build scripts and procedural macros.
+    // With an explicit `--target`, the fuzzing `RUSTFLAGS` do not apply to build scripts and
+    // procedural macros.
     let mut cargo = workspace.cargo(["test", "--tests", "--no-run", "--target", HOST_TARGET]);
     cargo.args(["--message-format=json-render-diagnostics", "--target-dir"]);
     cargo.arg(workspace.target.join("fuzz"));
@@ -107,7 +109,7 @@ fn has_harness(program: &Path) -> Result<bool> {
     Ok(String::from_utf8_lossy(&bytes).contains("BERTH_FUZZ_TARGET"))
 }
 
-/// Returns whether the test passed.
+/// Fuzzes the parser with index `target` in `test`. Returns whether the test passed.
 fn fuzz(program: &Program, test: &str, target: u32, directory: &Path) -> Result<bool> {
     fs::create_dir_all(directory)?;
     let _ = fs::remove_file(directory.join("dictionary"));

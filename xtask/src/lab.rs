@@ -68,8 +68,8 @@ pub fn run(install: bool, dev: bool) -> Result<()> {
     )
 }
 
-/// Runs the lab host until it powers off or resets. The scenario's output is on its second serial
-/// port.
+/// Runs the lab VM until it powers off or resets. The test scenario's output is on the VM's second
+/// serial port.
 fn boot(image: &Path, work: &Path) -> Result<()> {
     let machine = "-nodefaults -no-reboot -display none -nic none -machine q35,sata=off,smbus=off \
         -accel tcg,tb-size=1024 -cpu EPYC,+svm,+npt -smp 1 -m 4096 \
@@ -79,7 +79,8 @@ fn boot(image: &Path, work: &Path) -> Result<()> {
         -device virtio-rng-pci -device i6300esb -action watchdog=reset \
         -device ipmi-bmc-sim,id=bmc -device isa-ipmi-kcs,bmc=bmc \
         -chardev file,id=console,path=console,append=on -serial chardev:console -serial stdio";
-    // The lab host's leases and watchdogs run on real time, so other work must not starve it.
+    // Raise QEMU's priority: leases and watchdogs in the lab VM expire in real time, so other work
+    // on this machine must not starve it.
     let mut qemu = command("nice");
     qemu.args(["-n", "-15", "timeout", "--foreground", BOOT_TIMEOUT_SECONDS]);
     qemu.arg(image.join("qemu")).args(machine.split_whitespace());

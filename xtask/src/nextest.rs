@@ -10,7 +10,7 @@ use crate::process::{find, succeed};
 use crate::steps::print_progress;
 
 const PROGRAM: &str = "cargo-nextest";
-/// This version builds with the oldest Rust that berth supports.
+/// The cargo-nextest version to build. It compiles with the oldest Rust that berth supports.
 const VERSION: &str = "0.9.114";
 
 /// Returns the installed cargo-nextest if there is one. Otherwise builds it into the cache on first

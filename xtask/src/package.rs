@@ -28,7 +28,7 @@ const COMPLETIONS: [(&str, &str); 3] = [
     ("zsh", "share/zsh/vendor-completions/_berth"),
 ];
 
-/// Returns the package and the tarball.
+/// Builds the Debian package and the tarball, and returns their paths.
 pub fn build(install: bool, dev: bool) -> Result<[PathBuf; 2]> {
     let (mut steps, apt) = (Steps::new(), Apt::new(install));
     let (workspace, cache) = (Workspace::find()?, Cache::open()?);
@@ -98,10 +98,11 @@ fn stage(source: &Path, berth: &Path, assets: &Path, prefix: &Path) -> Result<()
     succeed(command("gzip").arg("-9nr").arg(&manual))
 }
 
-/// `sources` are the source packages that the package embeds.
+/// Adds the Debian-specific files to the package tree at `root`. `sources` lists the source
+/// packages whose code the package embeds.
 fn stage_debian(source: &Path, root: &Path, version: &str, sources: &str) -> Result<()> {
-    // Compatibility symlink: older packages installed the assets here, and a configuration may
-    // still use this path.
+    // Compatibility symlink: older packages installed the guest assets in
+    // `/usr/share/berth/assets`, and a configuration may still use that path.
     fs::create_dir_all(root.join("usr/share/berth"))?;
     std::os::unix::fs::symlink("../../lib/berth/assets", root.join("usr/share/berth/assets"))?;
     let (changelog, date) =

@@ -36,8 +36,8 @@ impl Program {
         let program = environment.join("bin").join(name);
         if !program.is_file() {
             print_progress(&format!("fetching {name} {version} (into the cache, not installed)"));
-            // Install in place, without an atomic rename, because a virtual environment embeds its
-            // own path.
+            // Install directly into the final directory instead of renaming a temporary one,
+            // because a Python virtual environment embeds its own path.
             self.install(&environment).with_context(|| {
                 format!(
                     "cannot create {}; check that the Python package index is reachable",

@@ -63,7 +63,7 @@ impl Steps {
         Ok((first?, second.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?))
     }
 
-    /// The table of durations.
+    /// Formats a summary table with the duration of each step.
     pub fn table(&self) -> String {
         let width =
             self.finished.iter().map(|finished| finished.name.len()).max().unwrap_or(0).max(5);

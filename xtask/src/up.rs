@@ -29,7 +29,8 @@ pub fn up(install: bool, release: bool, arguments: Vec<OsString>) -> Result<()> 
     steps.step("programs", "install the packages named below and try again", || {
         Apt::new(install).ensure(&tools)
     })?;
-    // Build in parallel, because neither build keeps two cores busy throughout.
+    // Build berth and the guest assets in parallel, because neither build keeps two cores busy
+    // throughout.
     let (berth, (assets, busybox)) = steps.in_parallel(
         |steps| {
             steps.step("berth", "see Cargo's messages above", || workspace.build_berth(profile))

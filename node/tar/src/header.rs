@@ -30,8 +30,8 @@ impl Header {
         number(&self.0[field])
     }
 
-    /// Accepts both the unsigned and the signed sum, because some writers, such as Sun's tar, sum
-    /// signed bytes.
+    /// Verifies the header checksum. Accepts the sum of the bytes taken as either unsigned or
+    /// signed, because some writers, such as Sun's tar, sum signed bytes.
     pub fn has_valid_checksum(&self) -> bool {
         let bytes = self.0.iter().enumerate();
         let bytes = bytes.map(|(at, byte)| if CHECKSUM.contains(&at) { b' ' } else { *byte });
@@ -58,7 +58,8 @@ impl Header {
             let is_star = self.0.ends_with(b"tar\0");
             return if is_star { until_nul(&self.0[STAR_PREFIX]) } else { prefix };
         }
-        // Go before 1.8 wrote a prefix into GNU headers too.
+        // GNU headers have timestamps where ustar has the path prefix, but Go before 1.8 wrote a
+        // prefix there too. Treat the field as a prefix if it does not parse as timestamps.
         let is_time = |field: &[u8]| field[0] == 0 || number(field).is_some();
         let has_prefix = magic == b"ustar  \0" && !self.0[GNU_TIMES].chunks(12).all(is_time);
         if has_prefix && prefix.is_ascii() { prefix } else { b"" }
@@ -69,7 +70,7 @@ impl Header {
 /// empty field is zero.
 pub fn number(field: &[u8]) -> Option<i64> {
     if let Some((first, rest)) = field.split_first().filter(|(first, _)| **first >= 0x80) {
-        // The second bit is the sign.
+        // Drop the top bit, which marks base-256 encoding, and sign-extend from the next bit.
         let top = i64::from((first << 1).cast_signed() >> 1);
         let push = |sum: i64, byte: &u8| sum.checked_mul(256)?.checked_add(i64::from(*byte));
         return rest.iter().try_fold(top, push);

@@ -72,7 +72,8 @@ impl<R: Read> TarStream<R> {
 
     fn set_holes(&mut self, parts: Option<Vec<(u64, u64)>>, size: u64) -> Result<(), TarError> {
         let sparse = parts.and_then(|parts| {
-            // Some writers end the map with an empty region at the end of the file.
+            // Drop empty data regions, because some tar writers end the sparse map with one at the
+            // end of the file.
             Sparse::new(parts.into_iter().filter(|part| part.1 > 0).collect(), size, self.data_left)
         });
         self.sparse = Some(sparse.ok_or_else(|| self.field_error("sparse map"))?);

@@ -33,7 +33,8 @@ const BLOCK: u64 = 512;
 const EXTENSION_MAX: u64 = 1 << 20;
 /// Maximum size of an extended attribute's value in bytes, as in Linux.
 const ATTRIBUTE_MAX: usize = 64 << 10;
-/// Maximum count of numbers in a sparse map. Each data region has two: offset and length.
+/// Maximum number of integers in a sparse file's map of data regions. Each region has two: offset
+/// and length.
 const MAP_MAX: usize = 1 << 20;
 
 /// An error from reading a tar stream.
@@ -53,7 +54,8 @@ pub enum TarError {
     Io(#[source] io::Error),
 }
 
-/// The extension headers that apply to the next entry. If a kind repeats, the last header wins.
+/// The extension headers (GNU long name, GNU long link and PAX) that apply to the next entry. If
+/// one of these occurs twice, the later header is used.
 #[derive(Default)]
 struct Extension {
     long_name: Option<Vec<u8>>,
@@ -91,8 +93,8 @@ impl<R: Read> TarStream<R> {
                     let pax = Pax::parse(&self.extension_data(&header)?);
                     extension.pax = pax.ok_or_else(|| self.field_error("extension"))?;
                 }
-                // Go treats a global header as an entry, so the header consumes any preceding
-                // extensions.
+                // Go treats a PAX global header as an entry, so preceding extension headers apply
+                // to it and not to the next file. Discard them too.
                 b'g' => {
                     self.expect_data(self.size(&header)?);
                     extension = Extension::default();
@@ -284,8 +286,8 @@ fn read_some(source: &mut impl Read, buffer: &mut [u8]) -> Result<usize, TarErro
     }
 }
 
-/// Converts an id as `lchown` does when Docker extracts a file: the kernel uses the low 32 bits,
-/// and -1 leaves the file owned by root.
+/// Converts a user or group id as `lchown` does when Docker extracts a file: the kernel uses the
+/// low 32 bits, and -1 leaves the file owned by root.
 fn owner(id: i64) -> u64 {
     match id as u32 {
         u32::MAX => 0,

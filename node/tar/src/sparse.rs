@@ -72,7 +72,7 @@ pub struct Records {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MapLocation {
     Records,
-    /// At the start of the entry's data.
+    /// The sparse map is at the start of the entry's data.
     Data,
 }
 

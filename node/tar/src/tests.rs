@@ -22,7 +22,7 @@ fn sample() -> Vec<u8> {
     let mut file = entry("bin/ping", TarKind::File);
     file.mode = 0o4755;
     file.uid = 3_000_000;
-    // A capability set that contains newlines and NUL bytes.
+    // A file capability attribute whose binary value contains newlines and NUL bytes.
     file.xattrs = vec![(b"security.capability".to_vec(), b"\x01\n\0\x02\n".to_vec())];
     writer.append(&file, &b"hello"[..], 5).unwrap();
     let long = format!("{}/{}", "d".repeat(120), "f".repeat(90));
@@ -52,7 +52,7 @@ fn sparse_files_from_gnu_tar_are_read_in_all_formats() {
     let path = directory.path().join("holes");
     let file = std::fs::File::create(&path).unwrap();
     use std::os::unix::fs::FileExt as _;
-    // More data regions than fit in one header.
+    // Give the sparse file more data regions than fit in one tar header.
     for part in 0..40_u64 {
         file.write_all_at(b"data", part * 65_536 + 8192).unwrap();
     }

@@ -105,8 +105,8 @@ fn put_name(field: &mut [u8; NAME_MAX], name: &[u8], key: &str, records: &mut Ve
     }
 }
 
-/// Appends one PAX record. The length prefix counts its own digits, so it may need to be
-/// incremented.
+/// Appends one PAX record. The record's length prefix counts its own digits, so adding the prefix
+/// may make the length one digit longer.
 fn record(key: &[u8], value: &[u8], records: &mut Vec<u8>) {
     let rest = key.len() + value.len() + 3;
     let digits = |number: usize| number.to_string().len();

@@ -137,7 +137,8 @@ async fn offline_inspection_of_stopped_container_uses_spare() {
 async fn clone_is_bound_to_its_numa_node() {
     let mut host = host().await;
     check_numa_binding(&mut host).await;
-    // No spare is used, because the VM must be created on its NUMA node.
+    // The VM is restored from the template instead of taking a spare, because it must be created on
+    // its assigned NUMA node.
     assert!(host.has_metric_line("berth_node_vm_boots_total{boot=\"restored\"} 1"));
     host.hypervisor.close().await;
 }
@@ -197,8 +198,8 @@ async fn cold_boot_label_bypasses_templates() {
 #[actix_rt::test]
 async fn failed_clone_falls_back_to_cold_boot() {
     let mut host = host().await;
-    // Without its agent socket, a spare fails as late as possible: after the container's disks are
-    // attached.
+    // Delete each spare's guest agent socket, so that using the spare fails as late as possible:
+    // after the container's disks are attached.
     for spare in std::fs::read_dir(host.root.path().join("run/spares")).unwrap() {
         std::fs::remove_file(spare.unwrap().path().join("agent.sock")).unwrap();
     }
@@ -226,13 +227,13 @@ fn is_alive(pid: &String) -> bool {
 fn has_normal_priority(pid: &String) -> bool {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task")).unwrap();
     let mut threads = threads.map(|thread| {
-        // The thread may have exited. The nice value is the 17th field after the name, which may
-        // contain spaces.
+        // The `stat` file is missing if the thread has exited. In that file, the nice value is the
+        // 17th field after the thread's name, which may contain spaces.
         let stat = std::fs::read_to_string(thread.unwrap().path().join("stat")).unwrap_or_default();
         let fields = stat.rsplit(')').next().unwrap_or_default();
         fields.split_whitespace().nth(16).is_none_or(|nice| nice == "0")
     });
-    // The kernel may be built without autogroups.
+    // The `autogroup` file is missing if the kernel was built without scheduler autogroups.
     let session = std::fs::read_to_string(format!("/proc/{pid}/autogroup")).unwrap_or_default();
     threads.all(|has_normal_priority| has_normal_priority)
         && (session.is_empty() || session.ends_with(" nice 0\n"))

@@ -8,7 +8,8 @@ use super::*;
 use rustix::process::{Pid, WaitOptions, waitpid};
 use std::os::unix::fs::FileExt as _;
 
-/// Offset below the stack pointer at which the stack is certainly unused.
+/// Distance below the traced process's stack pointer at which its stack is unused and can hold
+/// system call arguments.
 const SCRATCH_OFFSET: u64 = 2048;
 
 struct Hijacked {
@@ -25,8 +26,8 @@ impl Hijacked {
         // SAFETY: every field of `user_regs_struct` is an integer, so all zeros is valid.
         let registers = unsafe { std::mem::zeroed() };
         let mut hijacked = Hijacked { pid, memory, registers };
-        // The hypervisor is usually blocked in a system call, with `rip` just after a `syscall`
-        // instruction.
+        // Retry until the hypervisor is stopped with `rip` just after a `syscall` instruction,
+        // which the test reuses to inject calls. This is its usual state.
         for _ in 0..10_000 {
             hijacked.trace(libc::PTRACE_ATTACH, 0);
             assert!(hijacked.stopped());
@@ -154,7 +155,8 @@ async fn hypervisor_has_cgroup_limits_and_no_network_if_container_has_none() {
             let directories = groups.directories(&settings.plan().name());
             let files = directories.iter().flat_map(|group| names.map(|name| group.join(name)));
             let bound = files.map(std::fs::read_to_string).find_map(Result::ok).unwrap();
-            // Without a limit, the file contains `max` or a number larger than any host's memory.
+            // Check that the cgroup has a limit. Without one, the file contains `max` or a number
+            // larger than any host's memory.
             assert!(bound.trim().parse::<u64>().unwrap() < 1 << 50, "{bound}");
         }
         handle.stop(StopOrder { signal: 9, grace_seconds: None });
@@ -180,8 +182,8 @@ async fn hijacked_clone_hypervisor_reaches_only_its_own_guest() {
     groups.close();
 }
 
-/// `shared` names a file that other hypervisors have open too. Writing to it must fail with
-/// `write_errno`.
+/// Asserts that a compromised hypervisor can reach only its own guest. `shared` names a file that
+/// other hypervisors have open too, and writing to it must fail with `write_errno`.
 async fn check_isolation(host: &mut Host, shared: &str, write_errno: i32) {
     let [settings, other] =
         [1, 2].map(|container| host.settings_of(container, 1, &["sleep", "1000"]));
@@ -245,10 +247,12 @@ async fn check_isolation(host: &mut Host, shared: &str, write_errno: i32) {
     }
 }
 
-/// Asserts that the hypervisor has only its own files open under the host's root, and no directory,
-/// which would allow an escape.
+/// Asserts that the files that the hypervisor has open under the test host's root all belong to its
+/// VM. None may be a directory, because a directory descriptor would allow an escape from the
+/// sandbox.
 fn check_open_files(host: &Host, settings: &VmSettings) {
-    // `templates/stage` holds a clone's warm-up files, which contain no tenant data.
+    // Also allow `templates/stage`, which holds the files that a VM started from a template uses to
+    // warm up. They contain no tenant data.
     let [blanks, stage] =
         ["datastore/blanks", "templates/stage"].map(|path| host.root.path().join(path));
     let own = [&settings.directory, &settings.run_directory, &settings.base, &blanks, &stage];

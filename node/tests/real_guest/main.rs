@@ -147,7 +147,7 @@ impl Host {
     async fn fact(&mut self) -> Fact {
         loop {
             let received = tokio::time::timeout(TIMEOUT, self.facts.recv()).await;
-            // Skip progress reports, whose number depends on the host's load.
+            // Skip migration progress reports, whose number depends on the host's load.
             if let Some(fact) = received.expect("a fact arrives in time")
                 && !matches!(fact, Fact::VmMoving { .. })
             {
@@ -350,8 +350,8 @@ async fn signal_sent_before_handler_is_installed_is_delivered() {
     let handle = host.start(&host.settings(1, &["sh", "-c", script]));
     host.started().await;
     handle.signal(15).await.unwrap();
-    // Wait for two statistics samples. The first may answer an earlier request, but the second
-    // proves that the guest agent has received the signal.
+    // Wait for two resource usage samples from the guest agent. The first may answer a request made
+    // before the signal, but the second proves that the agent has received the signal.
     for _ in 0..2 {
         handle.sample().await.unwrap();
     }
@@ -432,7 +432,8 @@ async fn check_numa_binding(host: &mut Host) {
         let allowed = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:"));
         assert_eq!(allowed.unwrap().trim(), processors_of_node_0());
     }
-    // Guest memory is the only mapping with its own NUMA policy.
+    // Only guest memory has an explicit NUMA policy, so a mapping bound to node 0 must be the
+    // guest's.
     let maps = std::fs::read_to_string(format!("/proc/{pid}/numa_maps")).unwrap();
     assert!(maps.lines().any(|line| line.contains(" bind:0 ")), "{maps}");
     handle.stop(StopOrder { signal: 9, grace_seconds: None });
@@ -444,7 +445,8 @@ async fn guest_sees_both_assigned_numa_nodes() {
     let mut host = Host::new().await;
     let script = "cat /sys/devices/system/node/online /sys/devices/system/node/node*/cpulist";
     let mut settings = host.settings(1, &["sh", "-c", script]);
-    // Use node 0 twice: test hosts rarely have two nodes, and the guest sees no difference.
+    // Back both guest NUMA nodes with host node 0: test hosts rarely have two NUMA nodes, and the
+    // guest sees no difference.
     settings.order.numa = vec![0, 0];
     Arc::make_mut(&mut settings.order.spec).demand.cpu = MilliCpus(2000);
     let handle = host.start(&settings);

@@ -44,8 +44,8 @@ async fn check_memory_is_returned(host: &mut Host, limit: Bytes, mib: u64) {
     let full = handle.usage().unwrap().resident;
     handle.write_stdin("on\n".into()).await.unwrap();
     read_until(&mut reader, OutputStream::Stdout, "empty\n").await;
-    // The guest reports only whole free blocks to the host. With 2 MiB blocks, about 20 MiB stay
-    // resident.
+    // Expect less than `mib` to be returned: the guest reports free memory to the host only in
+    // whole blocks, and with 2 MiB blocks about 20 MiB stay resident.
     let expected_freed = Bytes::mib(mib - (mib / 5).max(20));
     wait_until_freed(|| full.saturating_sub(handle.usage().unwrap().resident) >= expected_freed)
         .await;
@@ -70,7 +70,8 @@ async fn disk_space_freed_by_guest_returns_to_datastore() {
     let full = allocated();
     assert!(full.iter().all(|allocated| *allocated >= Bytes::mib(30)), "{full:?}");
     handle.write_stdin("on\n".into()).await.unwrap();
-    // The guest kernel discards blocks in the background, and stops once the disk is unmounted.
+    // Wait before letting the container exit: the guest kernel discards freed disk blocks in the
+    // background, and stops doing so once the disk is unmounted.
     wait_until_freed(|| {
         allocated().iter().zip(&full).all(|(now, full)| *now + Bytes::mib(20) < *full)
     })

@@ -10,7 +10,7 @@ use berth_node::vm::migration::{
     ChannelEnd, MigrationChannels, MigrationDirective, MigrationRole, MigrationSide,
 };
 
-/// One side of a migration: a host and its run of the VM.
+/// The source or target of a migration: a host and the VM instance on it.
 struct Side {
     host: Host,
     settings: VmSettings,
@@ -58,7 +58,8 @@ impl Pair {
         MigrationDirective { part, passages: self.channels.clone(), twins: Vec::new() }
     }
 
-    /// Starts the next migration and returns the source's and the target's channel ends.
+    /// Starts a migration, and returns the source's and the target's ends of the channel for
+    /// handover messages.
     async fn begin(&mut self, bandwidth: Option<Bytes>) -> [ChannelEnd; 2] {
         self.order.number.count += 1;
         (self.order.bandwidth, self.order.cancelled) = (bandwidth, false);
@@ -175,7 +176,7 @@ async fn check_round_trip(host: Host) {
          touch /over; wait; echo kept $(wc -l < /data/lines)"
     );
     let mut pair = echoing(host, &script).await;
-    // No more spares are needed.
+    // Close the source host's pool of spare VMs, which the rest of the test does not need.
     pair.source.host.hypervisor.close().await;
     let mut lines_sent = 0;
     for _ in 0..3 {
@@ -235,8 +236,9 @@ async fn exactly_one_vm_survives_each_migration_failure() {
     assert!(pair.stayed().await.starts_with("the target VM stopped"));
     pair.check_echo("killed").await;
 
-    // The source is paused and has released its disks. The target has the full VM state, but never
-    // receives the source's `Handover::Whole` message.
+    // Crash both nodes just before the handover: the source VM is paused and has released its
+    // disks, and the target has the full VM state but has not received the source's
+    // `Handover::Whole` message.
     let mut ends = pair.begin(None).await;
     relay(&mut ends, |message| matches!(message, Handover::Whole { .. })).await;
     pair.source.kill_node().await;
@@ -247,7 +249,8 @@ async fn exactly_one_vm_survives_each_migration_failure() {
     pair.source.host.started().await;
     pair.check_echo("restarted").await;
 
-    // The VM has moved, but the source node never receives the confirmation.
+    // Crash the source node after the VM has resumed on the target, but before the target's
+    // confirmation arrives.
     let mut ends = pair.begin(None).await;
     relay(&mut ends, |message| *message == Handover::WentOn).await;
     pair.source.kill_node().await;

@@ -36,7 +36,8 @@ fn network(number: u8) -> Network {
     }
 }
 
-/// One NIC on each network, with the first address after the gateway's.
+/// Returns attachments with one NIC on each network. Each NIC has the first address after its
+/// network's gateway.
 fn attached(networks: &[Network]) -> Attachments {
     let nics = (0..).zip(networks).map(|(slot, network)| {
         let address = Ipv4Addr::from_bits(network.gateway.to_bits() + 1);

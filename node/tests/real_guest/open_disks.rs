@@ -137,7 +137,7 @@ async fn check_backups(host: &mut Host) {
     }
     let disk = writer.end(host).await;
 
-    // Take a third backup from the offline disk, which was closed cleanly.
+    // Take a third backup, this time from the disk alone, after the VM has shut down cleanly.
     let open = host.hypervisor.open(&disk).await.unwrap();
     let text = host.hypervisor.open(&disk).await.err().unwrap().to_string();
     assert!(text.contains("is in use"), "{text}");
@@ -184,7 +184,8 @@ async fn crash_invalidates_dirty_bitmap_and_disk_can_still_grow() {
     let open = writer.open().await;
     drop(open.show("vault/a", None).await.unwrap());
     open.hide(&[]).await.unwrap();
-    // The dirty bitmap is stored only on a clean shutdown.
+    // Shut the VM down cleanly once, because only then does QEMU write the dirty bitmap to the
+    // disk.
     let disk = writer.end(&mut host).await;
     let writer = Writer::start_on(&mut host, 2, disk).await;
     run("kill", &["-9", &hypervisor_of(writer.handle.settings()).to_string()]);
@@ -257,7 +258,8 @@ async fn vm_keeps_running_after_mirror_is_completed_or_cancelled() {
         let progress = std::sync::Mutex::new((Bytes::ZERO, Bytes::ZERO));
         let on_progress = |done: Bytes, all: Bytes| *progress.lock().unwrap() = (done, all);
         open.mirror(&moved.path(), &on_progress).await.unwrap();
-        // The copied and total byte counts may differ, because the guest keeps writing.
+        // Do not require the copied byte count to equal the total, because the guest keeps writing
+        // during the mirroring.
         let (done, all) = *progress.lock().unwrap();
         assert!(done > Bytes::ZERO && all > Bytes::ZERO, "{done:?} of {all:?}");
         writer.check_cache(&moved);
@@ -268,7 +270,8 @@ async fn vm_keeps_running_after_mirror_is_completed_or_cancelled() {
         assert!(open.halt().await.is_err(), "the mirror has already ended");
         writer.write_and_wait().await;
     }
-    // The VM has released the old disk.
+    // The original disk can be opened, which shows that the VM released it after switching to the
+    // mirrored copy.
     host.hypervisor.open(&writer.disk).await.unwrap().close().await;
     writer.end(&mut host).await;
     let open = host.hypervisor.open(&moved).await.unwrap();

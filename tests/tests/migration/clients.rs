@@ -29,7 +29,8 @@ pub struct Echo {
     writer: (Sender<()>, JoinHandle<String>),
 }
 
-/// A detached exec with a terminal. It exits once the terminal has a certain size.
+/// A detached `docker exec` with a terminal. It exits once the test resizes the terminal to an
+/// agreed size.
 pub struct Terminal {
     url: String,
 }
@@ -146,8 +147,9 @@ impl Terminal {
 }
 
 impl Download {
-    /// Size of the hole between the file's two markers. It exceeds the buffers of the connections,
-    /// so the copy stays in flight.
+    /// Size of the hole between the markers `first` and `last` in the file that `docker cp`
+    /// downloads. It exceeds the connections' buffers, so the download stays in progress until the
+    /// test reads it.
     const HOLE_MIB: usize = 24;
 
     pub fn start(docker: &Docker, container: &str) -> Download {
@@ -165,7 +167,8 @@ impl Download {
 
     pub fn finish(self) {
         let Outcome { code, stdout, stderr } = finish(self.client, "docker cp");
-        // The file is padded to a full block, and two more blocks end the archive.
+        // After the hole, the tar stream has one padded block with the marker `last`, and two
+        // end-of-archive blocks.
         let (hole, length) = (Self::HOLE_MIB << 20, (Self::HOLE_MIB << 20) + 3 * 512);
         let found = (code, stdout.rfind("first"), stdout.find("last"), stdout.len());
         assert_eq!(found, (Some(0), Some(0), Some(hole), length), "{stderr}");

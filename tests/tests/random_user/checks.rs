@@ -14,8 +14,8 @@ const TIMEOUT: Duration = Duration::from_secs(90);
 const ID_DIGITS: usize = 64;
 const NONE: Value = Value::Null;
 
-/// Polls until both APIs agree. A difference can be transient, because restarts and failovers
-/// happen between requests.
+/// Polls until the Docker API and `/v1` report the same objects. A difference can be transient,
+/// because restarts and failovers happen between requests.
 pub fn await_agreement(user: &mut User<'_>) {
     wait::until(TIMEOUT, "both APIs agree", || {
         compare_containers(user)?;
@@ -46,7 +46,7 @@ fn compare_containers(user: &User<'_>) -> Result<(), String> {
     if let Some(vm) = vms.iter().find(|vm| !listed.contains(text(&vm["id"]))) {
         return Err(format!("the command line does not list {vm}"));
     }
-    // Docker does not list system VMs.
+    // Exclude file server VMs from the comparison, because the Docker API does not list them.
     let vms: Vec<Value> =
         vms.into_iter().filter(|vm| vm["labels"]["berth.file-server"].is_null()).collect();
     let of_docker = |it: &Value| {
@@ -91,8 +91,8 @@ pub fn delete_everything(user: &mut User<'_>) {
         for name in own_networks(user)? {
             delete(user.docker(&format!("DELETE /networks/{name}"), NONE));
         }
-        // Wait until the container VMs are gone. Removing an image starts a garbage collection,
-        // which skips images that are still in use.
+        // Remove the images only after the container VMs are gone. Removing an image starts a
+        // garbage collection, which would skip an image that a VM still uses.
         same(user.list("/container-vms")?, Vec::new())?;
         for it in array(&user.docker("GET /images/json", NONE).ok()?) {
             delete(user.docker(&format!("DELETE /images/{}?force=1", text(&it["Id"])), NONE));

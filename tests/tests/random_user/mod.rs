@@ -70,7 +70,8 @@ fn actions_of(user: &User<'_>) -> &'static [Action] {
     if user.tenant.is_some() { tenant::ACTIONS } else { operator::ACTIONS }
 }
 
-/// The hosts are small, so that requests are refused and preempt each other.
+/// Starts a cell with small hosts, so that some requests are refused for lack of capacity and
+/// others preempt running VMs.
 fn start_cell() -> Cell {
     let options = "--hypervisor simulated --isolation processes --spares 0 --hosts 4 \
                    --cluster east --cluster west --host-cpus 4 --host-memory-mib 2048";

@@ -79,7 +79,8 @@ fn kill(operator: &mut User<'_>, kind: &str, numbers: &[u16]) -> bool {
     let mut processes = description["processes"].as_array().expect("processes").iter();
     let process = processes.find(|it| it["kind"] == kind && it["number"] == number);
     let pid = process.and_then(|it| Pid::from_raw(it["pid"].as_i64()?.try_into().ok()?));
-    // Check the command line, because the PID of an exited process may have been reused.
+    // Check the process's command line before killing it, because the PID of an exited process may
+    // have been reused.
     let state = operator.cell.state.path().to_string_lossy();
     let is_ours = |pid: &Pid| {
         let arguments = std::fs::read_to_string(format!("/proc/{}/cmdline", pid.as_raw_nonzero()));

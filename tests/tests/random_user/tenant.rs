@@ -154,7 +154,7 @@ pub fn cli(user: &mut User<'_>, names: &[&str], line: &str) -> bool {
     user.cli(&line.replace("{}", name)).is_ok()
 }
 
-/// Returns the container's name.
+/// Creates a container with random options through the Docker API, and returns its name.
 fn docker_create(user: &mut User<'_>) -> Option<&'static str> {
     let mut host = json!({"Memory": user.pick(&[64, 64, 256, 700]) * MIB});
     if user.percent(40) {

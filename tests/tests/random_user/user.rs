@@ -20,7 +20,8 @@ const HANG_TIMEOUT: Duration = Duration::from_secs(150);
 /// Number of polling intervals to sleep between actions, to leave CPU time for concurrent tests.
 const PAUSES: u32 = 4;
 
-/// A weighted user action. `run` returns whether its last request succeeded.
+/// An action that a simulated user chooses with a probability proportional to `weight`. `run`
+/// returns whether the action's last request succeeded.
 pub struct Action {
     pub name: &'static str,
     pub weight: u32,
@@ -33,7 +34,7 @@ pub const fn action(name: &'static str, weight: u32, run: fn(&mut User<'_>) -> b
 
 pub struct User<'a> {
     pub cell: &'a Cell,
-    /// `None` for the cell's operator.
+    /// The tenant that this user acts for, or `None` for the cell's operator.
     pub tenant: Option<&'a Tenant>,
     /// The names of the actions that have succeeded.
     pub succeeded: BTreeSet<&'static str>,
@@ -85,7 +86,7 @@ impl<'a> User<'a> {
         self.rng.random_ratio(percent, 100)
     }
 
-    /// `request` is a method and a path. A null `body` is not sent.
+    /// Sends a Docker API request. `request` is a method and a path. A null `body` is not sent.
     pub fn docker(&self, request: &str, body: Value) -> Response {
         self.send(&self.cell.docker(self.replica).host.replace("tcp:", "http:"), request, body)
     }

@@ -21,7 +21,8 @@ fn released_api_routes_parameters_and_fields_still_exist() {
     let released = list::released(KIND);
     list::assert_kept(&released, &[], |item| before.contains(item));
 
-    // Verify that the check fails on a document that has lost a field.
+    // As a control, remove a field from the OpenAPI document and verify that the compatibility
+    // check fails.
     let fields = document["components"]["schemas"]["HostView"]["properties"].as_object_mut();
     fields.and_then(|fields| fields.remove("state_since_ms")).expect("hosts have this field");
     let after = listed(&document);

@@ -15,8 +15,8 @@ fn released_subcommands_flags_and_values_still_exist() {
     let absent = [
         ("berth", "absent"),
         ("berth absent", "--help"),
-        // These two commands take a positional argument, so they might accept the nonexistent name
-        // as that argument.
+        // These two commands take a positional argument, so verify that the check does not mistake
+        // a nonexistent subcommand or flag for that argument.
         ("berth rule create", "absent"),
         ("berth create", "--absent"),
         ("berth get", "-Z"),
@@ -40,7 +40,8 @@ fn listed(command: &str) -> Items {
     items
 }
 
-/// Whether the binary accepts a name that its help does not show, such as a hidden alias.
+/// Whether `berth` accepts a subcommand, flag or value that its help does not show, such as a
+/// hidden alias.
 fn is_accepted((command, name): &Item) -> bool {
     if is_subcommand(name) {
         return help(&format!("{command} {name}")).is_some();
@@ -68,7 +69,8 @@ fn help(command: &str) -> Option<String> {
     (outcome.code == Some(0)).then_some(outcome.stdout)
 }
 
-/// The names in clap's help of one command.
+/// Extracts the subcommands, flags, enumerated values and environment variables from one command's
+/// help text.
 fn names(help: &str) -> Vec<String> {
     let mut names = Vec::new();
     let (mut in_commands, mut argument) = (false, String::new());

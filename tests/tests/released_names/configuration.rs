@@ -12,8 +12,8 @@ use super::{berth, list};
 
 const ROLES: [&str; 4] = ["scheduler", "node", "keeper", "switch"];
 
-/// A line that every table rejects: it is invalid as a field and as a label, program, uplink or
-/// peer entry.
+/// A TOML line that every table of a configuration file rejects: it is invalid as a field and as a
+/// label, program, uplink or peer entry.
 const ABSENT: &str = "absent = [{ key = [] }]";
 
 #[test]
@@ -38,7 +38,8 @@ fn assert_kept(role: &str, file: &Path) {
     if let Err(refusal) = check(role, &text) {
         panic!("{path} is refused; keep its keys, as aliases if need be:\n{refusal}");
     }
-    // Acceptance proves something only if every table rejects unknown keys, so check that too.
+    // That the file is accepted proves that its keys still exist only if every TOML table rejects
+    // unknown keys, so check that too.
     let lines: Vec<&str> = text.lines().collect();
     let headers = (1..=lines.len()).filter(|number| lines[number - 1].starts_with('['));
     for at in [0].into_iter().chain(headers) {
@@ -60,7 +61,7 @@ fn record(directory: &Path) {
     fs::create_dir_all(directory).expect("a directory for the files");
     for role in ROLES {
         let example = berth(&["config", "example", "--role", role]).expect_success(role);
-        // In the example, an optional key is written `#key` and a comment `# text`.
+        // In the example configuration, an optional key is written `#key` and a comment `# text`.
         let lines = example.lines().filter(|line| !line.starts_with("# "));
         let lines: Vec<&str> = lines.map(|line| line.trim_start_matches('#')).collect();
         let file = directory.join(format!("{role}.toml"));

@@ -20,8 +20,9 @@ fn released_docker_routes_are_still_served() {
     list::assert_kept(&list::released(KIND), &absent, is_served);
 }
 
-/// Sends an invalid token, so that no handler runs: some handlers would contact a registry. A
-/// supported route returns 401, an unsupported route 501 and an unknown route 404.
+/// Whether berth serves a Docker API route. The probe sends an invalid token, so that no handler
+/// runs: some handlers would contact a registry. A supported route returns 401, an unsupported
+/// route 501 and an unknown route 404.
 fn is_served(address: &str, (path, method): &Item) -> bool {
     let path = path.replace(['{', '}'], "");
     let mut stream = TcpStream::connect(address).expect("the Docker endpoint listens");

@@ -24,8 +24,8 @@ fn released_labels_and_values_are_still_honoured() {
     list::assert_kept(&released, &absent, |item| is_honoured(&docker, item));
 }
 
-/// Whether berth interprets a label. Any label is accepted and stored, so the evidence is that
-/// berth rejects an invalid value for this label.
+/// Whether berth interprets a label. berth stores unknown labels without complaint, so the test is
+/// that it rejects an invalid value for this label and accepts the valid value.
 fn is_honoured(docker: &Docker, (command, label): &Item) -> bool {
     let run = |label: &str| {
         let unique = format!("n{}", rand::random::<u64>());

@@ -30,14 +30,16 @@ pub fn item(scope: &str, name: &str) -> Item {
     (scope.to_owned(), name.to_owned())
 }
 
-/// The directory to write lists into, if this run records a release.
+/// The directory in which to record a release's public names, or `None` if `BERTH_RECORD` is not
+/// set.
 pub fn recording() -> Option<PathBuf> {
     let directory = releases::directory(&std::env::var("BERTH_RECORD").ok()?);
     fs::create_dir_all(&directory).expect("a directory for the release");
     Some(directory)
 }
 
-/// Writes `listed` if this run records a release. Never replaces a list.
+/// Writes `listed` as the release's list `<kind>.txt`, if `BERTH_RECORD` is set. Never overwrites
+/// an existing list.
 pub fn record(kind: &str, listed: &Items) {
     if let Some(directory) = recording() {
         let file = directory.join(format!("{kind}.txt"));
@@ -75,8 +77,8 @@ pub fn check(released: &Items, is_present: impl Fn(&Item) -> bool) -> Result<(),
     Err(format!("released names are gone; keep them, as aliases if need be:\n{}", format(&missing)))
 }
 
-/// Asserts that every item of `released` is present. As a control, also asserts that `is_present`
-/// rejects each item of `absent`, which no release had.
+/// Asserts that every public name in `released` still exists. As a control, also asserts that
+/// `is_present` rejects each name in `absent`, which no release had.
 pub fn assert_kept(released: &Items, absent: &[(&str, &str)], is_present: impl Fn(&Item) -> bool) {
     if let Err(missing) = check(released, &is_present) {
         panic!("{missing}");
@@ -99,7 +101,8 @@ fn parse(text: &str) -> Items {
     items
 }
 
-/// Formats a list. Names that occur in the same scopes share a paragraph.
+/// Formats public names in the list file format. Names that occur in the same scopes, such as
+/// commands, share a paragraph.
 fn format(items: &Items) -> String {
     let mut scopes_of: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for (scope, name) in items {

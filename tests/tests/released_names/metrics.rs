@@ -35,7 +35,7 @@ fn released_metrics_and_labels_still_exist() {
         if item.0 == REGISTERED { is_registered(&item.1) } else { served.contains(item) }
     };
     let released = list::released(KIND);
-    // Some series appear with a process's first periodic sample.
+    // Poll, because some metric series appear only after a process's first periodic measurement.
     let served = wait::until(Duration::from_secs(30), "every released metric is exported", || {
         let served = served(&targets);
         list::check(&released, |item| is_present(&served, item)).map(|()| served)
@@ -67,8 +67,9 @@ fn served(targets: &Targets) -> Items {
     items
 }
 
-/// Probes by registering a duplicate: a registry does not list metrics without series, but it
-/// rejects a second metric with the same name.
+/// Whether the code defines a metric with this name. Tests this by registering a duplicate: a
+/// Prometheus registry does not list metrics without series, but it rejects a second metric with
+/// the same name.
 fn is_registered(name: &str) -> bool {
     let registry = Registry::new();
     api::ApiMetrics::register(&registry).expect("a new registry");

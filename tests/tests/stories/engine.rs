@@ -136,7 +136,8 @@ fn check_health(docker: &Docker) {
     let log =
         docker.ok(&["inspect", "-f", "{{range .State.Health.Log}}{{.Output}}{{end}}", "well"]);
     assert!(log.contains("looked"), "{log}");
-    // The node learns the health status before the fleet does.
+    // Poll, because a container's health status reaches the fleet, which `docker ps` reads, shortly
+    // after it changes on the node.
     wait::until(Duration::from_secs(60), "docker ps lists the container as healthy", || {
         let listed = docker.ok(&["ps", "--filter", "health=healthy"]);
         if listed.contains("(healthy)") { Ok(()) } else { Err(listed) }

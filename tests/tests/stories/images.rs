@@ -95,7 +95,7 @@ fn check_save_and_load(docker: &Docker, cell: &Cell) {
 
 fn check_commit_and_import(docker: &Docker) {
     claim("docker commit of a running container captures its changes");
-    // The script does not rewrite the file on a second start.
+    // The script writes `/made` only on the container's first start.
     let script =
         "[ -e /deep ] || echo new > /made; rm -f /bin/vi; mkdir -p /deep/er; exec sleep 1000";
     docker.ok(&["run", "-d", "--name", "work", "-e", "A=1", "busybox", "sh", "-c", script]);

@@ -22,7 +22,7 @@ pub fn migration_and_drain(cell: &Cell) {
     berth(cell, &format!("host undrain {target}"));
 }
 
-/// This story leaves a host dead, so it must be the last on its cell.
+/// Tests HA failover. This scenario leaves a host dead, so it must be the last to run on its cell.
 pub fn failover(cell: &Cell) {
     claim("when its host dies, a container restarts on another host with its volume");
     let script = "echo start >> /data/log; sync; sleep 3600";

@@ -38,8 +38,9 @@ pub fn bridge_networks(cell: &Cell) {
     assert_eq!(shell::ask(PUBLISHED, "hostname"), "web");
 
     claim("another network is unreachable until the container is connected to it");
-    // Until `web` is connected to `back`, it treats the address of `db` as external. Route that
-    // address to the test's external machine, so that the connection never leaves the test machine.
+    // Until `web` is connected to the network `back`, its packets for `db` leave through the
+    // gateway as outside traffic. Route the address of `db` to the test's external machine, so that
+    // those packets never leave the test machine.
     let outside = Outside::create(cell);
     outside.serve();
     outside.add_routed_address(cell, &address);
@@ -52,7 +53,8 @@ pub fn trust_levels(cell: &Cell) {
     let outside = Outside::create(cell);
     outside.serve();
     outside.ip(&["addr", "add", &format!("{REMOTE_ADDRESS}/32"), "dev", "lo"]);
-    // Like a real router, the external machine must send ARP requests from its on-link address.
+    // Make the simulated external machine send ARP requests from its address on the shared subnet,
+    // as a real router does.
     let announce = "echo 2 > /proc/sys/net/ipv4/conf/all/arp_announce";
     assert!(outside.command("sh").args(["-c", announce]).status().expect("sh").success());
     for (level, subnet) in [("outbound", "10.7.1"), ("open", "10.7.2")] {

@@ -69,8 +69,8 @@ fn check_exec(docker: &Docker, other: &Docker) {
     assert!(output.contains("executable file not found in $PATH"), "{missing:?}");
     assert_eq!(docker.run(&["exec", "box", "/etc"]).code, Some(126));
     docker.ok(&["exec", "box", "sh", "-c", "echo true > /tmp/script; chmod +x /tmp/script"]);
-    // Repeat to exercise a race: the error message usually arrives before the agent sees the
-    // process exit.
+    // Repeat to exercise a race in the guest agent: the failed exec's error message usually, but
+    // not always, arrives before the agent sees the process exit.
     for _ in 0..5 {
         let failed = docker.run(&["exec", "box", "/tmp/script"]);
         assert!(failed.stderr.contains("exec format error"), "{failed:?}");

@@ -65,7 +65,8 @@ pub fn prepare_busybox(cache: &Cache, apt: &Apt) -> Result<PathBuf> {
 }
 
 /// Builds the image set unless it is cached, and returns its directory. The directory holds only
-/// this set, so a test that loads another image fails even if all images are cached.
+/// this set's images, so a test that loads an image outside its set always fails, even on a machine
+/// that has cached all images.
 pub fn prepare(cache: &Cache, apt: &Apt, set: ImageSet) -> Result<PathBuf> {
     let (folder, smaller) = match set {
         ImageSet::Busybox => ("busybox", None),

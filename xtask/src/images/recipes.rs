@@ -16,14 +16,14 @@ pub struct Recipe {
 }
 
 pub enum Content {
-    /// One static binary under many names.
+    /// The static busybox binary, hard-linked under each applet name.
     Busybox,
-    /// One static binary.
+    /// The static hello-world binary and nothing else.
     Hello,
     /// Debian as the base layer. If there are packages, an upper layer holds them and the changes
     /// made by `adjust`.
     Debian { packages: &'static [&'static str], adjust: fn(&mut Tree) },
-    /// One layer of a newer Debian with these packages.
+    /// A single layer with these packages, from the Debian release [`NEWER_SUITE`].
     Newer { packages: &'static [&'static str] },
 }
 
@@ -72,7 +72,7 @@ pub const RECIPES: &[Recipe] = &[
     },
     Recipe {
         name: "postgres",
-        // Installing the package creates an empty database.
+        // No `initdb` is needed, because installing the Debian package creates an empty database.
         content: Content::Debian { packages: &["postgresql-15"], adjust: |_| {} },
         command: &["pg_ctlcluster", "--foreground", "15", "main", "start"],
         ports: &["5432/tcp"],

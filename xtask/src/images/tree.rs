@@ -41,7 +41,7 @@ pub enum Kind {
     Directory,
     File(Content),
     Symlink(PathBuf),
-    /// A hard link to the file at this path, which sorts before the link.
+    /// A hard link to the file at this path. The target's path sorts before the link's.
     HardLink(PathBuf),
 }
 
@@ -139,7 +139,8 @@ impl Tree {
         Ok(tree)
     }
 
-    /// Normalises hard links, so that the first name in path order holds the content.
+    /// Normalises each group of hard links, so that the path that sorts first holds the content and
+    /// the others link to it.
     fn order_hard_links(&mut self) -> Result<()> {
         for (target, names) in self.hard_links() {
             let Some(node) = self.nodes.get(&target).cloned() else {

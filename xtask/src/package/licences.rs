@@ -18,13 +18,14 @@ use crate::process::{capture, command};
 const SHIPPED: [&str; 2] = ["berth", "berth-guest"];
 const LICENCE_FILES: [&str; 5] = ["LICENSE", "LICENCE", "COPYING", "COPYRIGHT", "NOTICE"];
 
-/// Writes `copyright` and `licenses/` into `docs`. Returns the value of `Built-Using`.
+/// Writes `copyright` and `licenses/` into `docs`. Returns the value of the Debian control field
+/// `Built-Using`.
 pub fn stage(workspace: &Workspace, kernel: &Kernel, docs: &Path) -> Result<String> {
     let folder = docs.join("licenses");
     for name in ["Apache-2.0", "BSD", "GPL-2", "GPL-3", "LGPL-2.1", "MPL-2.0"] {
         copy(&Path::new("/usr/share/common-licenses").join(name), &folder.join(name))?;
     }
-    // The cache names an unpacked package `NAME_VERSION_ARCHITECTURE`.
+    // Find the kernel package's directory in the cache, which is named `NAME_VERSION_ARCHITECTURE`.
     let unpacked = kernel.image.ancestors().nth(2).context("the kernel is in no package")?;
     let name = unpacked.file_name().unwrap_or_default().to_string_lossy();
     let linux = name.split('_').nth(1).with_context(|| format!("{name} has no version"))?;
@@ -47,8 +48,8 @@ pub fn stage(workspace: &Workspace, kernel: &Kernel, docs: &Path) -> Result<Stri
     Ok(format!("linux (= {linux}), glibc (= {glibc})"))
 }
 
-/// Extracts the licence of the console's only dependency from the comment at the start of the
-/// bundle.
+/// Extracts the licence of the web console's only dependency from the comment at the start of its
+/// JavaScript bundle.
 fn console_notice(source: &Path) -> Result<String> {
     let bundle = fs::read_to_string(source.join("console/dist/app.js"))?;
     let notice = bundle.split_once("/*!").and_then(|(_, rest)| rest.split_once("*/"));

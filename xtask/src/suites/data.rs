@@ -19,8 +19,8 @@ pub const OPTION: &str = "--data";
 
 const API_DOCUMENT: &str = "docker-api-v1.50.yaml";
 const SCENARIOS: &str = "scenarios/ha.json";
-/// Maximum number of skipped scenarios. One scenario locks a guest's settings, which berth cannot
-/// do.
+/// Maximum number of HA scenarios that may be skipped as not applicable. One scenario locks a
+/// guest's settings, which berth cannot do.
 const NOT_APPLICABLE_MAX: usize = 1;
 
 const CHURN: &str = "plan --only churn --hosts 1000 --vms 10000";
@@ -51,11 +51,12 @@ const TRACES: [Trace; 6] = [
 
 struct Trace {
     kind: &'static str,
-    /// The trace files, in the order that `--trace` expects. The last file names the set.
+    /// The trace files, in the order that `--trace` expects. The data set is reported under the
+    /// last file's name.
     files: &'static [&'static str],
     /// The arguments of each `berth bench` run.
     benches: &'static [&'static str],
-    /// An optional set is skipped if none of its files exists.
+    /// If true, the data set is skipped when none of its files exists.
     optional: bool,
 }
 
@@ -73,8 +74,8 @@ pub fn run(arguments: &[OsString]) -> Result<()> {
             failed.push(name);
         }
     };
-    // Run in the data directory and pass relative paths, so that a comma in the directory's name
-    // does not end up in the `--trace` list.
+    // Run berth in the data directory with relative paths, because `--trace` takes a
+    // comma-separated list and the directory's name may contain a comma.
     let berth = |arguments: &str| {
         print_progress(&format!("berth {arguments}"));
         let mut berth = command(&berth);

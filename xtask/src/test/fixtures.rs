@@ -29,7 +29,8 @@ use crate::steps::Steps;
 /// The environment variable equivalent of `berth up --accelerator`.
 const ACCELERATOR: &str = "BERTH_ACCELERATOR";
 
-/// Fills the cache. The programs of [`crate::tools::to_test`] must be installed.
+/// Fetches or builds everything that tests with guests need, and returns the environment variables
+/// that point to it. The programs of [`crate::tools::to_test`] must be installed.
 pub fn prepare(
     steps: &mut Steps,
     workspace: &Workspace,
@@ -67,8 +68,8 @@ pub fn prepare(
     ];
     let cpuinfo = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     if std::env::var_os(ACCELERATOR).is_none() && !can_virtualise(&cpuinfo) {
-        // Select TCG explicitly, or every host of every cell would probe KVM and wait for the probe
-        // guest to time out.
+        // The CPU has no virtualisation support, so select TCG explicitly. Otherwise every host of
+        // every test cell would try to boot a probe guest under KVM and wait for it to time out.
         environment.push((ACCELERATOR.to_owned(), "tcg".into()));
     }
     Ok(environment)

@@ -35,7 +35,7 @@ use runs::{Runner, Tests};
 
 type Environment = Vec<(String, OsString)>;
 
-/// Number of simulator seeds in the part `seeds`.
+/// Number of random seeds on which the `seeds` part of `--long` runs the simulator.
 const SEEDS: u32 = 10_000;
 const SEE_CARGO: &str = "see Cargo's messages above";
 
@@ -90,7 +90,8 @@ fn all(steps: &mut Steps, install: bool, options: &TestOptions) -> Result<()> {
     if is_long {
         environment.push(("BERTH_LONG".to_owned(), "1".into()));
     }
-    // Use the same file system as the cells' state directories, so that hard links work.
+    // Put the shared VM templates on the same file system as the test cells' state directories, so
+    // that cells can hard-link them.
     let templates = tempfile::Builder::new().prefix("berth-templates-").tempdir()?;
     environment.push(("BERTH_TEMPLATES".to_owned(), templates.path().into()));
     let lint = |steps: &mut Steps| {
@@ -105,7 +106,7 @@ fn all(steps: &mut Steps, install: bool, options: &TestOptions) -> Result<()> {
     steps.in_parallel(test, lint).map(drop)
 }
 
-/// Runs every part, even after a failure, and returns the first failure.
+/// Runs every part of the test run, even after one has failed, and returns the first failure.
 fn run_parts(
     steps: &mut Steps,
     parts: Vec<&Part>,
@@ -124,8 +125,8 @@ fn run_parts(
     while let Some(part) = parts.next() {
         let is_fuzzing = matches!(part.work, Work::Tests(Tests::Parsers { .. }));
         let result = match parts.next_if(|next| is_fuzzing && matches!(next.work, Work::Console)) {
-            // The fuzz tests have no timeouts, so they can run at low priority, in the idle time of
-            // the console's tests.
+            // Run the fuzz tests alongside the web console's tests. The fuzz tests have no
+            // timeouts, so they can run at low priority and use only idle CPU time.
             Some(console) => {
                 let fuzz = |steps: &mut Steps| {
                     lower_priority(10)?;

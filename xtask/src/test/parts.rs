@@ -42,7 +42,8 @@ const QUICK: &[Part] = &[UNITS, PARSERS];
 pub const ORDINARY: &[Part] = &[UNITS, PARSERS, CONSOLE, tests("cells", "", Tests::OutsideShares)];
 const NAMED: &[Part] = &[tests("tests", "", Tests::Named)];
 
-/// The parts of `--long`. Split a part if it takes much more than 40 minutes on two idle cores.
+/// The parts into which `cargo xtask test --long` is divided. Split a part if it takes much more
+/// than 40 minutes on two idle cores.
 pub const LONG: &[Part] = &[
     UNITS,
     Part {
@@ -97,7 +98,7 @@ const fn cells(name: &'static str, about: &'static str, modules: &'static [&'sta
 }
 
 impl Work {
-    /// The image set that this work needs, or `None` if it needs no fixtures at all.
+    /// The container images that these tests need, or `None` if they need no guest fixtures at all.
     pub fn images(self) -> Option<ImageSet> {
         match self {
             Work::Tests(Tests::Units | Tests::Parsers { .. })
@@ -134,7 +135,7 @@ pub fn selected(options: &TestOptions) -> Result<Vec<&'static Part>> {
     options.parts.iter().map(find).collect()
 }
 
-/// The test modules that are explicitly listed in a part of the long run.
+/// The test modules that some part of `cargo xtask test --long` lists by name.
 pub fn listed() -> Vec<&'static str> {
     let modules = |part: &Part| match part.work {
         Work::Tests(Tests::Listed(modules)) => modules,

@@ -26,7 +26,8 @@ const LIGHT_MODULES: [&str; 3] = ["tidy::", "manual::", "released_names::"];
 const NODE_TESTS: [&str; 3] = ["berth-node::power_cut", "berth-node::real_guest", seaweedfs::TEST];
 /// The environment variable that passes [`Runner::binaries`] to the test that lists all tests.
 const BINARIES_VARIABLE: &str = "BERTH_TEST_BINARIES";
-/// Maximum number of concurrent cells. Each cell has a dozen processes, plus its guests.
+/// Maximum number of test cells that run concurrently. Each cell has a dozen processes, plus its
+/// guests.
 const CELLS_MAX: usize = 4;
 /// Unit tests oversubscribe the CPUs, because they spend two thirds of their time waiting for
 /// elections, leases and timeouts.
@@ -41,9 +42,9 @@ pub enum Tests {
     Units,
     /// The fuzz tests, each running for `seconds`.
     Parsers { seconds: u32 },
-    /// All tests that need fixtures and belong to no shard of `--full`.
+    /// All tests that need guest fixtures, except the tests that only `--full` adds.
     OutsideShares,
-    /// All tests that need fixtures and are in no other part of the long run.
+    /// All tests that need guest fixtures and that no other part of `--long` lists.
     OutsideLongParts,
     /// Each entry is a prefix of test names in `tests/tests`. An entry that starts with `berth-`
     /// names another test binary, optionally followed by a space and the name of one test.
@@ -91,8 +92,8 @@ fn filterset_of(entries: &[&str]) -> String {
 pub struct Runner<'a> {
     workspace: &'a Workspace,
     nextest: PathBuf,
-    /// The list of built test programs. With it nextest does not run `cargo test`, which would wait for
-    /// Clippy's lock on the target directory.
+    /// A file that lists the built test programs. Given this file, nextest does not run `cargo
+    /// test`, which would wait for Clippy's lock on the target directory.
     binaries: NamedTempFile,
     /// Substrings of the test names to run. Empty means all tests.
     filters: &'a [String],
@@ -182,7 +183,8 @@ mod tests {
         let workspace = Workspace::find().unwrap();
         let runner = Runner::new(&workspace, &[]).unwrap();
         let all = runner.list(Tests::Named).unwrap();
-        // Exclude the fuzz tests, because one shard runs them a second time, for longer.
+        // Ignore the fuzz tests in the shards of `--full`: one shard deliberately repeats them for
+        // longer than the ordinary run does.
         let is_new = |part: &&Part| !matches!(part.work, Work::Tests(Tests::Parsers { .. }));
         let shares = SHARES.into_iter().flatten().filter(is_new);
         assert_each_runs_once(&runner, all.clone(), ORDINARY.iter().chain(shares));

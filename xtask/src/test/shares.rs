@@ -78,7 +78,7 @@ pub fn listed() -> Vec<&'static str> {
     [STORAGE, FLEET, WORKLOADS, INTERFACES].concat()
 }
 
-/// The shard number, counted from 1, that the commit hash of `HEAD` selects.
+/// Picks a test shard from the commit hash of `HEAD`, and returns its number, counted from 1.
 pub fn of_head(workspace: &Workspace) -> Result<usize> {
     let mut git = command("git");
     let commit = capture(git.args(["rev-parse", "HEAD"]).current_dir(&workspace.root))?;
