@@ -420,6 +420,9 @@ fn our_rust_files() -> Vec<PathBuf> {
         .iter()
         .filter_map(|p| p.manifest_path.parent().map(|d| d.as_std_path().to_path_buf()))
         .flat_map(|folder| rust_files(&folder))
+        // A nested crate is also found under its parent.
+        .collect::<BTreeSet<_>>()
+        .into_iter()
         .collect()
 }
 
