@@ -85,9 +85,9 @@ pub const CONTAINER_CREATE: &[Field] = &[
     Field("HostConfig.CpusetCpus", Honoured),
     Field("HostConfig.CpusetMems", Weighed(check_memory_nodes)),
     Field("HostConfig.Devices", Honoured),
-    Field("HostConfig.Devices[].PathOnHost", Within),
-    Field("HostConfig.Devices[].PathInContainer", Within),
-    Field("HostConfig.Devices[].CgroupPermissions", Within),
+    Field("HostConfig.Devices[].PathOnHost", Honoured),
+    Field("HostConfig.Devices[].PathInContainer", Honoured),
+    Field("HostConfig.Devices[].CgroupPermissions", Honoured),
     Field("HostConfig.DeviceCgroupRules", Honoured),
     Field(
         "HostConfig.DeviceRequests",
