@@ -1,6 +1,6 @@
 //! An endpoint's builder: a container VM with a Docker Engine that runs the endpoint's builds.
 //!
-//! The builder's settings are stored as labels of the endpoint.
+//! The builder's settings are in the endpoint's extension, or in its labels below feature level 11.
 
 use crate::container::ContainerVm;
 use crate::endpoint::Endpoint;
@@ -29,12 +29,15 @@ pub struct BuilderSettings {
 
 impl Endpoint {
     pub fn builder(&self) -> BuilderSettings {
-        let labels = &self.meta.labels;
+        let (settings, labels) = (&self.extension, &self.meta.labels);
         let number = |label| labels.get(label).and_then(|text| text.parse().ok());
+        let image = settings.builder_image().or(labels.get(IMAGE_LABEL).map(String::as_str));
+        let cpu = settings.builder_cpu().or(number(CPU_LABEL).map(MilliCpus));
+        let memory = settings.builder_memory().or(number(MEMORY_LABEL).map(Bytes));
         BuilderSettings {
-            image: labels.get(IMAGE_LABEL).map_or("docker:dind", String::as_str).to_owned(),
-            cpu: MilliCpus(number(CPU_LABEL).unwrap_or(1000)),
-            memory: number(MEMORY_LABEL).map_or(Bytes::gib(2), Bytes),
+            image: image.unwrap_or("docker:dind").to_owned(),
+            cpu: cpu.unwrap_or(MilliCpus(1000)),
+            memory: memory.unwrap_or(Bytes::gib(2)),
         }
     }
 }

@@ -130,6 +130,8 @@ pub enum Change {
     MigrationsBegun {
         numbers: Vec<MigrationNumber>,
     },
+    /// The extension of a record changed.
+    SettingsChanged,
 }
 
 /// The result of applying one command.

@@ -93,9 +93,12 @@ impl FeatureLevel {
     /// observations that support their worst diagnosis, and placement refusals say why a datastore
     /// is unusable.
     pub const STATUS_DETAILS: FeatureLevel = FeatureLevel(10);
+    /// From this level, records have typed settings, which replace the labels of endpoints and the
+    /// device entry of privileged containers. Raft snapshots use format version 8.
+    pub const EXTENSIONS: FeatureLevel = FeatureLevel(11);
     /// The highest level that this build supports. It rises with each change that adds or alters a
     /// command, so a release may raise it by more than one.
-    pub const NEWEST: FeatureLevel = FeatureLevel(10);
+    pub const NEWEST: FeatureLevel = FeatureLevel(11);
 }
 
 impl Default for FeatureLevel {

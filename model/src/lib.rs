@@ -18,6 +18,7 @@ pub mod docker_event;
 pub mod endpoint;
 pub mod endpoint_policy;
 pub mod event;
+pub mod extension;
 pub mod feature_level;
 pub mod files;
 pub mod guest;
@@ -59,6 +60,7 @@ pub use docker_event::{DockerAction, DockerEvent, DockerEventBody, DockerEventSu
 pub use endpoint::{Endpoint, Quota, Usage};
 pub use endpoint_policy::{EndpointPolicy, PortRange};
 pub use event::{ChangedPart, Event, FleetEventKind, Subject};
+pub use extension::{Extension, Record, Setting, SettingKind};
 pub use feature_level::FeatureLevel;
 pub use ids::{
     BlobDigest, CellId, ClusterId, ContainerId, DatastoreId, EndpointId, Epoch, ExecId, GangId,

@@ -213,13 +213,14 @@ pub const OPERATIONS: &[Operation] = &[
 async fn list(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
+    let visible = fleet.endpoints().filter(|endpoint| call.caller.reaches(endpoint.id));
     let list = Page::read(&call, fleet)?.of_named(
         fleet,
-        fleet.endpoints().filter(|endpoint| call.caller.reaches(endpoint.id)),
-        |endpoint| endpoint.id.to_string(),
-        |endpoint| &endpoint.name,
-        |endpoint| &endpoint.meta.labels,
-        |endpoint| show::endpoint(fleet, endpoint),
+        visible.map(|endpoint| (endpoint, endpoint.labels())),
+        |(endpoint, _)| endpoint.id.to_string(),
+        |(endpoint, _)| &endpoint.name,
+        |(_, labels)| labels,
+        |(endpoint, _)| show::endpoint(fleet, endpoint),
     );
     Ok(read_response(&call, &reading, &list.revision.0, &list))
 }

@@ -228,6 +228,7 @@ mod tests {
         let endpoint = Endpoint {
             id: EndpointId::from_bytes([1; 16]),
             name: "team".to_owned(),
+            extension: berth_model::Extension::EMPTY,
             image_store: None,
             policy: Default::default(),
             deleting: false,

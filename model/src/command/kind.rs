@@ -2,6 +2,7 @@
 //! disk space, and its feature level.
 
 use super::CommandBody;
+use crate::extension::SettingKind;
 use crate::feature_level::FeatureLevel;
 use crate::report::Fact;
 use crate::shared_volume::has_shared_option;
@@ -95,6 +96,8 @@ impl CommandBody {
             CommandBody::SetEndpointLabels { .. } => "set_endpoint_labels",
             CommandBody::KeepInUse { .. } => "keep_in_use",
             CommandBody::UnpinContainer { .. } => "unpin_container",
+            CommandBody::ChangeSettings { .. } => "change_settings",
+            CommandBody::CreateExtendedContainer { .. } => "create_extended_container",
         }
     }
 
@@ -138,6 +141,8 @@ impl CommandBody {
             | CommandBody::ShareVolume { .. }
             | CommandBody::MountFilesLive { .. }
             | CommandBody::SetEndpointLabels { .. }
+            | CommandBody::ChangeSettings { .. }
+            | CommandBody::CreateExtendedContainer { .. }
             | CommandBody::SetUpContainer { .. } => true,
             CommandBody::Bootstrap(_)
             | CommandBody::FoundCell { .. }
@@ -195,6 +200,12 @@ impl CommandBody {
     /// kind, add a case before this function's final default. Commands that create the cell require
     /// no feature level, because the cell has none yet.
     pub fn level(&self) -> FeatureLevel {
+        if let CommandBody::ChangeSettings { set, remove, .. } = self {
+            return settings_level(set.kinds().chain(remove.iter().copied()));
+        }
+        if let CommandBody::CreateExtendedContainer { extension, .. } = self {
+            return settings_level(extension.kinds());
+        }
         if matches!(self, CommandBody::UnpinContainer { .. }) {
             return FeatureLevel::UNPINNED_RESERVATIONS;
         }
@@ -300,4 +311,8 @@ impl CommandBody {
         }
         FeatureLevel::FIRST
     }
+}
+
+fn settings_level(kinds: impl Iterator<Item = SettingKind>) -> FeatureLevel {
+    kinds.map(SettingKind::level).fold(FeatureLevel::EXTENSIONS, Ord::max)
 }

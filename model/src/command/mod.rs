@@ -28,6 +28,7 @@ use crate::container::StopOrder;
 use crate::docker_event::DockerEventBody;
 use crate::endpoint::{EndpointDefaults, Quota};
 use crate::event::Subject;
+use crate::extension::{Extension, Record, SettingKind};
 use crate::feature_level::FeatureLevel;
 use crate::ids::{
     ClusterId, ContainerId, DatastoreId, EndpointId, HostId, IdempotencyKey, ImageId, NetworkId,
@@ -500,7 +501,8 @@ pub enum CommandBody {
         id: ContainerId,
         sources: Vec<String>,
     },
-    /// Sets labels of an endpoint, which hold its Docker settings. `None` removes a label.
+    /// Sets labels of an endpoint, which hold its Docker settings. `None` removes a label. From
+    /// feature level 11, apply stores these labels as typed settings.
     SetEndpointLabels {
         endpoint: EndpointId,
         labels: Vec<(String, Option<String>)>,
@@ -514,4 +516,34 @@ pub enum CommandBody {
     UnpinContainer {
         id: ContainerId,
     },
+    /// Removes the settings in `remove` from a record's extension, and then adds the settings in
+    /// `set`. Other settings stay.
+    ChangeSettings {
+        record: Record,
+        set: Extension,
+        remove: Vec<SettingKind>,
+    },
+    /// Like `CreateContainer`, with settings. Build it with [`CommandBody::create_container`].
+    CreateExtendedContainer {
+        new: Box<NewContainer>,
+        extension: Extension,
+    },
+}
+
+impl CommandBody {
+    /// Returns the command that creates a container VM with these settings in a cell at `level`.
+    /// Below [`FeatureLevel::EXTENSIONS`] only the setting `Privileged` is stored, as a device entry.
+    pub fn create_container(
+        mut new: NewContainer,
+        extension: Extension,
+        level: FeatureLevel,
+    ) -> CommandBody {
+        if level >= FeatureLevel::EXTENSIONS && !extension.is_empty() {
+            return CommandBody::CreateExtendedContainer { new: Box::new(new), extension };
+        }
+        if extension.privileged() {
+            new.spec.add_privileged_entry();
+        }
+        CommandBody::CreateContainer(Box::new(new))
+    }
 }

@@ -33,6 +33,7 @@ use crate::container::confinement::{Confinement, Limits};
 use crate::container::health::{Health, HealthCheck};
 use crate::container::log_driver::LogDriver;
 use crate::container::restart::{RestartPolicy, Restarts};
+use crate::extension::Extension;
 use crate::ids::{
     ContainerId, DatastoreId, EndpointId, Epoch, HostId, ImageId, ReservationId, VolumeId,
 };
@@ -129,6 +130,9 @@ pub struct ContainerVm {
     /// start. Raft snapshots store this field in a separate section.
     #[serde(skip)]
     pub relocated_from: Option<ClusterId>,
+    /// The VM's typed settings. Raft snapshots store this field in a separate section.
+    #[serde(skip)]
+    pub extension: Extension,
     pub meta: Meta,
 }
 

@@ -16,6 +16,7 @@ use crate::image_prefetch::ImagePrefetcher;
 use crate::streams::{NodeStream, StreamChunk, StreamError};
 use crate::translate::container::{archive, top};
 use berth_model::command::CommandBody;
+use berth_model::container::device::DEVICES_LABEL;
 use berth_model::container::guest_operation::{ChangeKind, GuestOperation, PathInfo};
 use berth_model::guest::{STDIN_DATA_MAX, StartFailure};
 use berth_model::stream::{StreamRefusal, StreamRequest};
@@ -233,7 +234,10 @@ pub async fn inspect_offline(
     }
     let fleet = cell.scheduler.watch().borrow().clone();
     let vm = fleet.container(vm.id).ok_or_else(|| DockerError::no_such_container(&vm.name))?;
-    let reaches = |host: &Host| place::reaches(&fleet, host, &vm.spec);
+    let reaches = |host: &Host| {
+        place::reaches(&fleet, host, &vm.spec)
+            && (!vm.is_privileged() || host.facts.labels.contains_key(DEVICES_LABEL))
+    };
     let (host, datastore) = logs::source_matching(&fleet, vm, reaches).map_err(|error| {
         DockerError::new(error.status, format!("{error}{}", place::location_hint(&fleet, &vm.spec)))
     })?;

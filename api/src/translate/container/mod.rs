@@ -462,6 +462,7 @@ pub mod tests {
             ended_before: None,
             failed_on: Box::default(),
             relocated_from: None,
+            extension: berth_model::Extension::EMPTY,
             id: ContainerId::from_bytes([7; 32]),
             name: "web".to_owned(),
             spec: std::sync::Arc::new(merged(options, config).unwrap().spec),

@@ -3,7 +3,7 @@
 use super::{cluster_name, datastore_name, host_name, meta, resources};
 use berth_model::view::{
     AdmissionView, ClusterPolicyView, ClusterView, EndpointPolicyView, EndpointView, ImageView,
-    PolicyView, QuotaView, UsageView,
+    MetaView, PolicyView, QuotaView, UsageView,
 };
 use berth_model::{Admission, Cluster, ClusterId, Endpoint, EndpointPolicy, Image, Resources};
 use berth_scheduler::Fleet;
@@ -65,7 +65,7 @@ pub fn endpoint(fleet: &Fleet, endpoint: &Endpoint) -> EndpointView {
     EndpointView {
         id: endpoint.id.to_string(),
         name: endpoint.name.clone(),
-        meta: meta(fleet, &endpoint.meta),
+        meta: MetaView { labels: endpoint.labels(), ..meta(fleet, &endpoint.meta) },
         image_store: endpoint.image_store.map(|id| datastore_name(fleet, id)),
         default_cpu_millis: endpoint.defaults.cpu.0,
         default_memory_bytes: endpoint.defaults.memory.0,

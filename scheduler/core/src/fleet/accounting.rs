@@ -20,7 +20,7 @@ use super::{ApplyContext, Fleet, hash};
 use berth_model::event::{FleetEventKind, Subject};
 use berth_model::{
     Bytes, ChangedPart, ContainerId, ContainerVm, DatastoreId, Demand, DockerAction, EndpointId,
-    Host, HostId, NumaNodes, Reservation, ReservationId, Resources, Usage, VmState,
+    FeatureLevel, Host, HostId, NumaNodes, Reservation, ReservationId, Resources, Usage, VmState,
 };
 use std::sync::Arc;
 
@@ -61,7 +61,10 @@ impl<'a> HostAllocation<'a> {
 }
 
 impl Fleet {
-    pub(super) fn add_container(&mut self, at: ApplyContext, vm: ContainerVm) {
+    pub(super) fn add_container(&mut self, at: ApplyContext, mut vm: ContainerVm) {
+        if self.feature_level >= FeatureLevel::EXTENSIONS {
+            vm.convert_privileged_entry();
+        }
         self.hash.add(hash::container_creation(&vm));
         let more = Usage { disk: vm.spec.demand.disk_total(), containers: 1, ..Usage::default() };
         self.account_usage(vm.endpoint(), more, Way::In);

@@ -12,8 +12,8 @@
 use super::{Fleet, HostLoad};
 use berth_model::{
     Bytes, Cluster, ContainerVm, Datastore, DatastoreId, Endpoint, EndpointId, EndpointPolicy,
-    Event, Host, HostAllocations, Image, Network, PlacementSpec, Reservation, Rule, Subject,
-    Volume, VolumeSchedule, VolumeStore,
+    Event, Extension, Host, HostAllocations, Image, Network, PlacementSpec, Record, Reservation,
+    Rule, Subject, Volume, VolumeSchedule, VolumeStore,
 };
 use berth_wire::codec;
 use serde::Serialize;
@@ -61,6 +61,7 @@ enum HashedKind {
     DatastoreMaintenance,
     VolumeSchedule,
     Network,
+    Extension,
 }
 
 struct Mixer(u64);
@@ -115,6 +116,16 @@ fn encoded(kind: HashedKind, value: &impl Serialize) -> u64 {
     Mixer::new(kind).bytes(&codec::encode(value)).end()
 }
 
+/// Adds an extension to its record's hash. An empty extension keeps the hash of earlier releases.
+fn extended(hash: u64, extension: &Extension) -> u64 {
+    if extension.is_empty() { hash } else { encoded(HashedKind::Extension, &(hash, extension)) }
+}
+
+/// Hashes an entry of the fleet's table of extensions.
+pub(super) fn extension(record: &Record, extension: &Extension) -> u64 {
+    encoded(HashedKind::Extension, &(record, extension))
+}
+
 pub(super) fn cluster(cluster: &Cluster) -> u64 {
     let hash = encoded(HashedKind::Cluster, cluster);
     match (&cluster.failover_clusters, &cluster.drain) {
@@ -124,7 +135,7 @@ pub(super) fn cluster(cluster: &Cluster) -> u64 {
 }
 
 pub(super) fn endpoint(endpoint: &Endpoint) -> u64 {
-    let hash = encoded(HashedKind::Endpoint, endpoint);
+    let hash = extended(encoded(HashedKind::Endpoint, endpoint), &endpoint.extension);
     // Hash `policy` and `deleting` only if either is set, so that the hash otherwise matches
     // earlier releases.
     match endpoint.deleting || endpoint.policy != EndpointPolicy::default() {
@@ -221,6 +232,7 @@ pub(super) fn container_state(vm: &ContainerVm) -> u64 {
     );
     let state =
         vm.relocated_from.map_or(state, |from| encoded(HashedKind::ContainerState, &(state, from)));
+    let state = extended(state, &vm.extension);
     // Hash these three fields only if any is set, so that the hash otherwise matches the first
     // release.
     match (vm.comes_back, vm.ended_before, &*vm.failed_on) {
@@ -354,6 +366,7 @@ impl Fleet {
         }
         self.reservations().for_each(|one| sum.add(reservation(one, placement_spec(&one.wish))));
         self.rules().for_each(|one| sum.add(rule(one)));
+        self.extensions.iter().for_each(|(record, one)| sum.add(extension(record, one)));
         self.last_placements.iter().for_each(|promise| sum.add(auxiliary_entry(&promise)));
         sum
     }

@@ -23,6 +23,7 @@ impl Fleet {
     pub(super) fn check_contents(&self) -> Result<(), String> {
         self.check_sums()?;
         self.check_references()?;
+        self.check_extensions()?;
         self.check_migrations()?;
         self.check_revocations()?;
         self.check_tokens()

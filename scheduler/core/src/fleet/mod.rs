@@ -26,6 +26,7 @@ mod downtime;
 mod endpoint;
 mod event_reserve;
 mod events;
+mod extensions;
 pub mod format;
 mod hash;
 mod host_loads;
@@ -71,9 +72,9 @@ use berth_model::command::{Command, CommandBody, Condition};
 use berth_model::monitoring::ListenAddress;
 use berth_model::{
     CellId, Cluster, ClusterId, ContainerId, ContainerVm, Datastore, DatastoreId, Endpoint,
-    EndpointId, FeatureLevel, HostId, IdempotencyKey, Image, ImageId, Incarnation, Meta, Network,
-    NetworkId, Rejection, ReservationId, Subject, Timestamp, Volume, VolumeId, VolumeSchedule,
-    VolumeStore,
+    EndpointId, Extension, FeatureLevel, HostId, IdempotencyKey, Image, ImageId, Incarnation, Meta,
+    Network, NetworkId, Record, Rejection, ReservationId, Subject, Timestamp, Volume, VolumeId,
+    VolumeSchedule, VolumeStore,
 };
 use berth_wire::planted::{self, Bug};
 use container::departed::DepartedLog;
@@ -112,6 +113,8 @@ pub struct Fleet {
     networks: OrdMap<NetworkId, Arc<Network>>,
     /// The placement rules, with lookup indexes derived from them.
     rules: RuleIndex,
+    /// The non-empty extensions of all records other than endpoints and container VMs.
+    extensions: OrdMap<Record, Extension>,
     departed: DepartedLog,
     keys: IdempotencyKeys,
     events: EventLog,
@@ -283,7 +286,13 @@ impl Fleet {
                 self.set_maintenance(at, host, maintenance)
             }
             CommandBody::RecordImage(image) => self.record_image(at, *image),
-            CommandBody::CreateContainer(new) => self.create_container(at, *new),
+            CommandBody::CreateContainer(new) => self.create_container(at, *new, Extension::EMPTY),
+            CommandBody::CreateExtendedContainer { new, extension } => {
+                self.create_container(at, *new, extension)
+            }
+            CommandBody::ChangeSettings { record, set, remove } => {
+                self.change_settings(at, record, &set, &remove)
+            }
             CommandBody::StartContainer { id } => self.start_container(at, id),
             CommandBody::StopContainer { id, order } => self.stop_container(at, id, order),
             CommandBody::RemoveContainer { id, force } => self.remove_container(at, id, force),

@@ -57,6 +57,9 @@ impl Fleet {
         if self.next_level(replicas).is_none_or(|highest| highest < to) {
             return Err(Rejection::LevelTooLow { needed: to, level: self.feature_level });
         }
+        if self.feature_level < FeatureLevel::EXTENSIONS && to >= FeatureLevel::EXTENSIONS {
+            self.convert_to_settings();
+        }
         self.feature_level = to;
         self.open_missing_incidents(at);
         Ok(Change::LevelRaised { to })

@@ -26,8 +26,9 @@ use berth_model::container::NetworkMode;
 use berth_model::event::FleetEventKind;
 use berth_model::rejection::NameKind;
 use berth_model::{
-    CommandBody, ContainerId, ContainerSpec, ContainerVm, EndpointId, Epoch, FeatureLevel, FoundVm,
-    HostId, Incarnation, Nic, NumaNodes, Rejection, Restarts, Timestamp, VmState,
+    CommandBody, ContainerId, ContainerSpec, ContainerVm, EndpointId, Epoch, Extension,
+    FeatureLevel, FoundVm, HostId, Incarnation, Nic, NumaNodes, Rejection, Restarts, Timestamp,
+    VmState,
 };
 use imbl::{OrdMap, OrdSet};
 use std::collections::BTreeMap;
@@ -74,6 +75,7 @@ impl Fleet {
         let Some(roll_call) = &self.roll_call else { return Ok(()) };
         match body {
             CommandBody::CreateContainer(_)
+            | CommandBody::CreateExtendedContainer { .. }
             | CommandBody::StartContainer { .. }
             | CommandBody::StopContainer { .. }
             | CommandBody::RemoveContainer { .. }
@@ -127,6 +129,7 @@ impl Fleet {
             | CommandBody::SetUpEndpoint { .. }
             | CommandBody::SetPlacementLabels { .. }
             | CommandBody::SetEndpointLabels { .. }
+            | CommandBody::ChangeSettings { .. }
             | CommandBody::KeepInUse { .. }
             | CommandBody::UnpinContainer { .. }
             | CommandBody::SetEndpointPolicy { .. }
@@ -317,6 +320,7 @@ impl Fleet {
             ended_before: None,
             failed_on: Box::default(),
             relocated_from: None,
+            extension: Extension::EMPTY,
             meta: at.meta(endpoint, labels),
         };
         self.add_container(at, vm);

@@ -21,7 +21,7 @@ use berth_model::cluster::ClusterPolicy;
 
 use berth_model::event::{FleetEventKind, Subject};
 use berth_model::rejection::NameKind;
-use berth_model::{ChangedPart, Cluster, ClusterId, EndpointId, HostId, Rejection};
+use berth_model::{ChangedPart, Cluster, ClusterId, EndpointId, HostId, Record, Rejection};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -101,6 +101,7 @@ impl Fleet {
         self.names.clusters.remove(&cluster.name);
         self.hash.take(hash::cluster(&cluster));
         self.clusters.remove(&id);
+        self.forget_extension(&Record::Cluster(id));
         self.indexes.loads.remove(&id);
         self.forget_availability(id);
         self.put_last_placement(id, None);

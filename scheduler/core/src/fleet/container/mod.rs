@@ -20,6 +20,7 @@ mod system_vms;
 pub(super) mod update;
 
 use super::cell::bootstrap::id_taken;
+use super::extensions::check_fit;
 use super::names::check_name;
 use super::{ApplyContext, Fleet};
 use berth_model::availability::HaPolicy;
@@ -29,8 +30,8 @@ use berth_model::container::{BOOT_LABEL, COLD_BOOT, FinishedRun, StopOrder};
 use berth_model::rejection::NameKind;
 use berth_model::shared_volume::storage_links;
 use berth_model::{
-    Bytes, ContainerId, ContainerVm, Demand, Endpoint, EndpointId, Epoch, FeatureLevel, NumaNodes,
-    Rejection, Restarts, Usage, VmState, Volume, VolumeId,
+    Bytes, ContainerId, ContainerVm, Demand, Endpoint, EndpointId, Epoch, Extension, FeatureLevel,
+    NumaNodes, Record, Rejection, Restarts, Usage, VmState, Volume, VolumeId,
 };
 use berth_wire::planted::{self, Bug};
 use std::sync::Arc;
@@ -39,7 +40,18 @@ use std::sync::Arc;
 const STOP_GRACE_SECONDS: u32 = 10;
 
 impl Fleet {
-    pub(super) fn create_container(&mut self, at: ApplyContext, new: NewContainer) -> Answer {
+    pub(super) fn create_container(
+        &mut self,
+        at: ApplyContext,
+        mut new: NewContainer,
+        extension: Extension,
+    ) -> Answer {
+        check_fit(&Record::ContainerVm(new.id), extension.kinds())?;
+        // Admission derives the required host labels from the device entry. `add_container` removes
+        // the entry again.
+        if extension.privileged() {
+            new.spec.add_privileged_entry();
+        }
         // Reject a client's request for a file server VM, or for a NIC on a shared volume's
         // network. Only the fleet itself creates those.
         if self.feature_level >= FeatureLevel::SHARED_VOLUMES {
@@ -50,10 +62,15 @@ impl Fleet {
                 return Err(Rejection::NoSuchVolume(volume));
             }
         }
-        self.admit_container(at, new)
+        self.admit_container(at, new, extension)
     }
 
-    pub(super) fn admit_container(&mut self, at: ApplyContext, new: NewContainer) -> Answer {
+    pub(super) fn admit_container(
+        &mut self,
+        at: ApplyContext,
+        new: NewContainer,
+        extension: Extension,
+    ) -> Answer {
         let endpoint = at.endpoint;
         if endpoint != EndpointId::SYSTEM && !self.endpoints.contains_key(&endpoint) {
             return Err(Rejection::NoSuchEndpoint);
@@ -132,6 +149,7 @@ impl Fleet {
             ended_before: None,
             failed_on: Box::default(),
             relocated_from: None,
+            extension,
             meta: at.meta(endpoint, new.labels),
         };
         self.add_container(at, vm);

@@ -11,8 +11,8 @@ use berth_model::change::Answer;
 use berth_model::endpoint::EndpointDefaults;
 use berth_model::rejection::NameKind;
 use berth_model::{
-    Change, ChangedPart, Endpoint, EndpointId, EndpointPolicy, FleetEventKind, Quota, Rejection,
-    Subject,
+    Change, ChangedPart, Endpoint, EndpointId, EndpointPolicy, Extension, FeatureLevel,
+    FleetEventKind, Quota, Rejection, Subject,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -66,10 +66,7 @@ impl Fleet {
     ) -> Answer {
         self.change_endpoint(at, id, |endpoint| {
             for (name, value) in labels {
-                match value {
-                    Some(value) => endpoint.meta.labels.insert(name, value),
-                    None => endpoint.meta.labels.remove(&name),
-                };
+                endpoint.set_label(&name, value);
             }
         })
     }
@@ -83,6 +80,9 @@ impl Fleet {
         let Some(before) = self.endpoint(id) else { return Err(Rejection::NoSuchEndpoint) };
         let mut endpoint = Endpoint::clone(before);
         change(&mut endpoint);
+        if self.feature_level >= FeatureLevel::EXTENSIONS {
+            endpoint.convert_labels();
+        }
         if endpoint == *before {
             return Ok(Change::Nothing);
         }
@@ -112,12 +112,13 @@ impl Fleet {
             quota,
             policy: EndpointPolicy::default(),
             deleting: false,
+            extension: Extension::EMPTY,
             meta,
         });
         self.emit(at, id, Subject::Endpoint(id), FleetEventKind::Created);
     }
 
-    fn put_endpoint(&mut self, endpoint: Endpoint) {
+    pub(super) fn put_endpoint(&mut self, endpoint: Endpoint) {
         self.hash.add(hash::endpoint(&endpoint));
         if let Some(before) = self.endpoints.insert(endpoint.id, Arc::new(endpoint)) {
             self.hash.take(hash::endpoint(&before));

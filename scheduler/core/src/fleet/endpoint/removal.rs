@@ -108,6 +108,7 @@ impl Fleet {
         let creates = matches!(
             body,
             CommandBody::CreateContainer(_)
+                | CommandBody::CreateExtendedContainer { .. }
                 | CommandBody::CreateNetwork(_)
                 | CommandBody::CreateRule(_)
                 | CommandBody::CreateToken(_)

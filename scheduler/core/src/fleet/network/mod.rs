@@ -31,7 +31,8 @@ use berth_model::network::{
 use berth_model::rejection::NameKind;
 use berth_model::{
     Cluster, ClusterId, ContainerVm, DockerAction, DockerEventBody, DockerEventSubject, EndpointId,
-    FeatureLevel, HostId, HostPort, Network, NetworkId, Rejection, Subnet, Subnet6, SwitchAddress,
+    FeatureLevel, HostId, HostPort, Network, NetworkId, Record, Rejection, Subnet, Subnet6,
+    SwitchAddress,
 };
 use imbl::OrdMap;
 use ports::ServingClusters;
@@ -268,6 +269,7 @@ impl Fleet {
         self.names.networks.remove(&(network.meta.endpoint, network.name.clone()));
         self.indexes.take_network(&network);
         self.hash.take(hash::network(&network));
+        self.forget_extension(&Record::Network(id));
         self.emit_network_event(at, &network, DockerAction::Removed);
     }
 

@@ -12,7 +12,8 @@ use berth_model::event::{FleetEventKind, Subject};
 use berth_model::placement::rule::Term;
 use berth_model::rejection::NameKind;
 use berth_model::{
-    ChangedPart, EndpointId, Rejection, Rule, RuleId, RuleKind, RuleSpec, Scope, Selector, Strength,
+    ChangedPart, EndpointId, Record, Rejection, Rule, RuleId, RuleKind, RuleSpec, Scope, Selector,
+    Strength,
 };
 use std::sync::Arc;
 
@@ -72,6 +73,7 @@ impl Fleet {
             self.hash.take(hash::rule(&before));
         }
         self.forget_counts(id);
+        self.forget_extension(&Record::Rule(id));
         self.topology_changed();
         self.note_opportunity(at.index);
         self.emit(at, owner, Subject::Rule(id), FleetEventKind::Removed);

@@ -9,6 +9,7 @@ mod v4;
 mod v5;
 mod v6;
 mod v7;
+mod v8;
 
 use super::Fleet;
 use super::format::FormatError;
@@ -26,8 +27,10 @@ impl Fleet {
             v5::VERSION
         } else if self.feature_level < FeatureLevel::API_ADDRESSES {
             v6::VERSION
-        } else {
+        } else if self.feature_level < FeatureLevel::EXTENSIONS {
             v7::VERSION
+        } else {
+            v8::VERSION
         }
     }
 
@@ -37,18 +40,20 @@ impl Fleet {
             v4::VERSION => v4::encode(self),
             v5::VERSION => v5::encode(self),
             v6::VERSION => v6::encode(self),
-            _ => v7::encode(self),
+            v7::VERSION => v7::encode(self),
+            _ => v8::encode(self),
         };
         envelope::seal(SNAPSHOT, version, &payload)
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Fleet, FormatError> {
-        let (version, payload) = envelope::open(SNAPSHOT, v4::VERSION..=v7::VERSION, bytes)?;
+        let (version, payload) = envelope::open(SNAPSHOT, v4::VERSION..=v8::VERSION, bytes)?;
         let mut fleet = match version {
             v4::VERSION => v4::decode(payload)?,
             v5::VERSION => v5::decode(payload)?,
             v6::VERSION => v6::decode(payload)?,
-            _ => v7::decode(payload)?,
+            v7::VERSION => v7::decode(payload)?,
+            _ => v8::decode(payload)?,
         };
         fleet.rebuild();
         fleet.check_contents().map_err(FormatError::Contradiction)?;

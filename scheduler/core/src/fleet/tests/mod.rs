@@ -5,6 +5,7 @@ mod clusters;
 mod containers;
 mod datastore_states;
 mod drains;
+mod extensions;
 mod external_networks;
 mod golden;
 mod keys;

@@ -55,9 +55,12 @@ impl Fleet {
     }
 
     /// Returns the container's spec as sent to its node, with the current state of its volumes and
-    /// networks filled in.
+    /// networks filled in. A privileged container's spec has the device entry that marks it.
     pub(crate) fn spec_for_node(&self, vm: &ContainerVm) -> Arc<ContainerSpec> {
-        let spec = self.with_found_volumes(vm.endpoint(), &vm.spec);
+        let mut spec = self.with_found_volumes(vm.endpoint(), &vm.spec);
+        if vm.extension.privileged() {
+            Arc::make_mut(&mut spec).add_privileged_entry();
+        }
         let mut all = spec.network.attachments().cloned();
         for nic in spec.storage_nics() {
             all.get_or_insert_default().nics.push(nic);

@@ -10,7 +10,7 @@ use crate::fleet::{ApplyContext, Fleet, hash};
 use berth_model::change::{Answer, Change};
 use berth_model::event::Subject;
 use berth_model::volume::{MANUAL, SNAPSHOTS_MAX};
-use berth_model::{ChangedPart, EndpointId, Rejection, VolumeSchedule};
+use berth_model::{ChangedPart, EndpointId, Record, Rejection, VolumeSchedule};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -70,7 +70,10 @@ impl Fleet {
                 self.hash.add(hash::volume_schedule(&key, &schedule));
                 self.volume_schedules.insert(key.clone(), Arc::new(schedule))
             }
-            None => self.volume_schedules.remove(&key),
+            None => {
+                self.forget_extension(&Record::VolumeSchedule(key.0, key.1.clone()));
+                self.volume_schedules.remove(&key)
+            }
         };
         if let Some(before) = before {
             self.hash.take(hash::volume_schedule(&key, &before));

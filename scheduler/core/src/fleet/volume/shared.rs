@@ -22,9 +22,9 @@ use berth_model::shared_volume::{
 };
 use berth_model::volume::{KNOWN, Mount};
 use berth_model::{
-    Bytes, ContainerId, ContainerSpec, ContainerVm, Demand, EndpointId, FeatureLevel, ImageId,
-    LogDriver, MilliCpus, Network, NetworkId, Rejection, RestartPolicy, Trust, VmState, Volume,
-    VolumeId, VolumeMount, VolumeState,
+    Bytes, ContainerId, ContainerSpec, ContainerVm, Demand, EndpointId, Extension, FeatureLevel,
+    ImageId, LogDriver, MilliCpus, Network, NetworkId, Rejection, RestartPolicy, Trust, VmState,
+    Volume, VolumeId, VolumeMount, VolumeState,
 };
 use sha2::{Digest as _, Sha256};
 use std::collections::BTreeMap;
@@ -313,7 +313,8 @@ impl Fleet {
             labels: BTreeMap::new(),
             reservation: None,
         };
-        self.admit_container(ApplyContext { endpoint: volume.endpoint(), ..at }, new)
+        let at = ApplyContext { endpoint: volume.endpoint(), ..at };
+        self.admit_container(at, new, Extension::EMPTY)
     }
 
     /// Removes the file server and the storage network of a volume that is being removed and

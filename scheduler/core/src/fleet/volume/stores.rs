@@ -6,7 +6,7 @@ use crate::fleet::{ApplyContext, Fleet, hash};
 use berth_model::change::{Answer, Change};
 use berth_model::event::Subject;
 use berth_model::volume::{DEFAULT_STORE, StorePlace, default_store_of};
-use berth_model::{Bytes, ChangedPart, Cluster, EndpointId, Rejection, VolumeStore};
+use berth_model::{Bytes, ChangedPart, Cluster, EndpointId, Record, Rejection, VolumeStore};
 use std::sync::Arc;
 
 impl Fleet {
@@ -89,7 +89,10 @@ impl Fleet {
                 self.hash.add(hash::volume_store(&key, &store));
                 self.volume_stores.insert(key.clone(), Arc::new(store))
             }
-            None => self.volume_stores.remove(&key),
+            None => {
+                self.forget_extension(&Record::VolumeStore(key.0, key.1.clone()));
+                self.volume_stores.remove(&key)
+            }
         };
         if let Some(before) = before {
             self.hash.take(hash::volume_store(&key, &before));

@@ -343,3 +343,21 @@ fn run_from_earlier_incarnation_is_never_started_twice() {
     cell.observe(1, Fact::RollAnswered);
     assert!(ran(&cell));
 }
+
+#[test]
+fn restored_cell_keeps_settings_and_converts_device_entry_of_adopted_vm() {
+    use berth_model::{Record, Setting};
+    let mut cell = Cell::shared(1);
+    cell.raise_level(FeatureLevel::EXTENSIONS);
+    let (record, set) = (Record::Cluster(CLUSTER), Setting::Applied.into());
+    cell.apply_as_system(CommandBody::ChangeSettings { record, set, remove: Vec::new() }).unwrap();
+    let mut cell = restored(cell);
+    assert!(cell.fleet.extension(&Record::Cluster(CLUSTER)).applied());
+    let Fact::VmFound(mut report) = found(1, 1, ENDPOINT) else { panic!("a found VM") };
+    Arc::make_mut(&mut report.run.spec).add_privileged_entry();
+    let reported = Arc::clone(&report.run.spec);
+    cell.observe(1, Fact::VmFound(report));
+    let vm = cell.fleet.container(vm_id(1)).unwrap();
+    assert!(vm.extension.privileged() && vm.spec.volumes.is_empty());
+    assert_eq!(cell.fleet.spec_for_node(vm), reported);
+}

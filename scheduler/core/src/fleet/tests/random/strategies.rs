@@ -1,6 +1,7 @@
 //! Proptest strategies for commands. IDs come from small ranges, so that commands often target the
 //! same objects.
 
+mod extensions;
 mod migrations;
 mod networks;
 mod tenants;
@@ -48,6 +49,7 @@ fn body() -> impl Strategy<Value = CommandBody> {
         4 => networks::network_commands(),
         4 => migration_commands(),
         5 => tenant_commands(),
+        4 => extensions::extension_commands(),
     ]
 }
 
@@ -455,6 +457,7 @@ pub fn step() -> impl Strategy<Value = (Command, u64, bool)> {
                     | CommandBody::SetVolumeSchedule { .. }
                     | CommandBody::SetEndpointPolicy { .. }
                     | CommandBody::PurgeEndpoint { .. }
+                    | CommandBody::ChangeSettings { .. }
             );
             let endpoint = if for_operators { EndpointId::SYSTEM } else { endpoint };
             let principal = holder.map_or(Principal::Local, Principal::Token);

@@ -1,0 +1,191 @@
+//! Typed settings that extend the stored records.
+//!
+//! The encoding of a record is positional, so a new field changes its format. A [`Setting`] is
+//! tagged, so a new one needs neither a new command nor a new snapshot version.
+
+use crate::feature_level::FeatureLevel;
+use crate::ids::{ClusterId, ContainerId, EndpointId, NetworkId, RuleId};
+use crate::units::{Bytes, MilliCpus};
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+/// The key of a record that can have an [`Extension`]. The order of the variants is the stored
+/// format.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Record {
+    Cluster(ClusterId),
+    Endpoint(EndpointId),
+    ContainerVm(ContainerId),
+    Rule(RuleId),
+    Network(NetworkId),
+    /// A volume store, by endpoint and label.
+    VolumeStore(EndpointId, String),
+    /// A volume schedule, by endpoint and name.
+    VolumeSchedule(EndpointId, String),
+}
+
+/// Defines [`Setting`] and [`SettingKind`] from rows of the form `Variant: LEVEL for [records];`.
+macro_rules! settings {
+    ($($(#[$doc:meta])* $name:ident $(($value:ty))?: $level:ident for [$records:pat];)*) => {
+        /// One setting of a record. The index of the variant is the stored tag, so variants are
+        /// only appended.
+        #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+        pub enum Setting {
+            $($(#[$doc])* $name $(($value))?,)*
+        }
+
+        /// The variant of a [`Setting`], without its value.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+        pub enum SettingKind {
+            $($name,)*
+        }
+
+        impl Setting {
+            pub const fn kind(&self) -> SettingKind {
+                match self {
+                    $(Setting::$name { .. } => SettingKind::$name,)*
+                }
+            }
+        }
+
+        impl SettingKind {
+            /// Returns the feature level from which every replica can decode the setting.
+            pub const fn level(self) -> FeatureLevel {
+                match self {
+                    $(SettingKind::$name => FeatureLevel::$level,)*
+                }
+            }
+
+            /// Whether a record of this kind can have the setting.
+            pub const fn fits(self, record: &Record) -> bool {
+                match self {
+                    $(SettingKind::$name => matches!(record, $records),)*
+                }
+            }
+        }
+    };
+}
+
+settings! {
+    /// An endpoint allows privileged containers, or a container VM is one. A container VM gets
+    /// this setting only when it is created.
+    Privileged: EXTENSIONS for [Record::Endpoint(_) | Record::ContainerVm(_)];
+    BuilderImage(String): EXTENSIONS for [Record::Endpoint(_)];
+    BuilderCpu(MilliCpus): EXTENSIONS for [Record::Endpoint(_)];
+    BuilderMemory(Bytes): EXTENSIONS for [Record::Endpoint(_)];
+    /// The endpoint's new container VMs boot from scratch instead of from a template VM.
+    ColdBoot: EXTENSIONS for [Record::Endpoint(_)];
+    /// `docker inspect` omits the placement labels, such as `berth.host`.
+    HiddenPlacementLabels: EXTENSIONS for [Record::Endpoint(_)];
+    /// `berth apply` created the object.
+    Applied: EXTENSIONS for [_];
+}
+
+impl Setting {
+    /// Returns the feature level from which every replica can decode the setting.
+    pub const fn level(&self) -> FeatureLevel {
+        self.kind().level()
+    }
+}
+
+/// The settings of one record, ordered by kind, with at most one of each kind. An empty extension
+/// allocates nothing, and a clone shares the list.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "Vec<Setting>", into = "Vec<Setting>")]
+pub struct Extension(Option<Arc<[Setting]>>);
+
+/// Returns the value of the extension's setting with this variant.
+macro_rules! value {
+    ($extension:expr, $name:ident) => {
+        if let Some(Setting::$name(value)) = $extension.get(SettingKind::$name) {
+            Some(value)
+        } else {
+            None
+        }
+    };
+}
+
+impl Extension {
+    pub const EMPTY: Extension = Extension(None);
+
+    pub const fn is_empty(&self) -> bool {
+        self.0.is_none()
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = &Setting> {
+        self.0.as_deref().unwrap_or_default().iter()
+    }
+
+    pub fn kinds(&self) -> impl Iterator<Item = SettingKind> {
+        self.iter().map(Setting::kind)
+    }
+
+    pub fn get(&self, kind: SettingKind) -> Option<&Setting> {
+        self.iter().find(|setting| setting.kind() == kind)
+    }
+
+    /// Adds a setting, or replaces the setting of the same kind.
+    pub fn set(&mut self, setting: Setting) {
+        *self = self.iter().cloned().chain([setting]).collect();
+    }
+
+    pub fn remove(&mut self, kind: SettingKind) {
+        *self = self.iter().filter(|setting| setting.kind() != kind).cloned().collect();
+    }
+
+    pub fn privileged(&self) -> bool {
+        self.get(SettingKind::Privileged).is_some()
+    }
+
+    pub fn builder_image(&self) -> Option<&str> {
+        value!(self, BuilderImage).map(String::as_str)
+    }
+
+    pub fn builder_cpu(&self) -> Option<MilliCpus> {
+        value!(self, BuilderCpu).copied()
+    }
+
+    pub fn builder_memory(&self) -> Option<Bytes> {
+        value!(self, BuilderMemory).copied()
+    }
+
+    pub fn cold_boot(&self) -> bool {
+        self.get(SettingKind::ColdBoot).is_some()
+    }
+
+    pub fn hidden_placement_labels(&self) -> bool {
+        self.get(SettingKind::HiddenPlacementLabels).is_some()
+    }
+
+    pub fn applied(&self) -> bool {
+        self.get(SettingKind::Applied).is_some()
+    }
+}
+
+/// Keeps the last setting of each kind.
+impl From<Vec<Setting>> for Extension {
+    fn from(mut settings: Vec<Setting>) -> Self {
+        settings.reverse();
+        settings.sort_by_key(Setting::kind);
+        settings.dedup_by_key(|setting| setting.kind());
+        Extension((!settings.is_empty()).then(|| settings.into()))
+    }
+}
+
+impl FromIterator<Setting> for Extension {
+    fn from_iter<I: IntoIterator<Item = Setting>>(settings: I) -> Self {
+        Vec::from_iter(settings).into()
+    }
+}
+
+impl From<Setting> for Extension {
+    fn from(setting: Setting) -> Self {
+        vec![setting].into()
+    }
+}
+
+impl From<Extension> for Vec<Setting> {
+    fn from(extension: Extension) -> Self {
+        extension.iter().cloned().collect()
+    }
+}
