@@ -40,7 +40,8 @@ fn main() {
     let memory = std::env::args().nth(2).map_or(MEMORY_GIB, |text| text.parse().unwrap());
     let size = Size { cpus: memory / 4, memory: Bytes::gib(memory) };
     actix_rt::System::new().block_on(async move {
-        let limits = Limits { wait: Duration::from_secs(1), ..Limits::default() };
+        let (wait, follow) = (Duration::from_secs(1), Duration::from_millis(200));
+        let limits = Limits { wait, follow, ..Limits::default() };
         let cell = Cell::start_with(0, size, limits, &at).await;
         for number in 1..=HOSTS {
             cell.join(facts(number, size)).await;
@@ -67,6 +68,7 @@ async fn create_example_objects(cell: &Cell, size: Size) {
     create_volumes(cell).await;
     create_volume_schedules(cell).await;
     create_container_networks(cell).await;
+    create_endpoint_objects(cell).await;
     add_datastores(cell, size).await;
     post(cell, "/v1/clusters", json!({"name": "spare"})).await;
     post(cell, "/v1/endpoints", json!({"name": "spare"})).await;
@@ -115,7 +117,7 @@ async fn create_volumes(cell: &Cell) {
         let place = StorePlace::Datastore { datastore: node::SHARED, folder: "default".to_owned() };
         cell.set_store(label, place).await;
     }
-    for name in ["data", "spare"] {
+    for name in ["data", "spare", "scratch"] {
         let body = json!({"Name": name}).to_string();
         let answer = http::post(cell.docker, "/v1.50/volumes/create", &body).await;
         assert_eq!(answer.status, 201, "{answer:?}");
@@ -123,6 +125,24 @@ async fn create_volumes(cell: &Cell) {
     // Mount the volume `data` in a container so that no request can remove it, because other
     // OpenAPI examples need that volume.
     cell.created("holder", &["true"], json!({"HostConfig": {"Binds": ["data:/data"]}})).await;
+}
+
+/// Creates the networks, the image and the running container VMs of the endpoint `default`.
+async fn create_endpoint_objects(cell: &Cell) {
+    for name in ["front", "back", "spare"] {
+        post(cell, "/v1/endpoints/default/networks", json!({"name": name})).await;
+    }
+    cell.admin().await.load("spare:1").await;
+    for name in ["worker", "paused", "restarted", "old-name"] {
+        let body = json!({
+            "image": "busybox", "name": name, "endpoint": "default", "command": ["sleep"],
+            "demand": {"cpu_millis": 100, "memory_bytes": 64 << 20}, "start": true,
+            "networks": [{"network": "back"}],
+        });
+        post(cell, "/v1/container-vms?wait=true", body).await;
+        let runs = |vm: &ContainerVm| vm.name == name && vm.state.name() == "running";
+        cell.until(|fleet| fleet.containers().any(runs)).await;
+    }
 }
 
 async fn create_volume_schedules(cell: &Cell) {
@@ -177,7 +197,7 @@ async fn add_datastores(cell: &Cell, size: Size) {
 
 /// Creates the join token from the `POST /v1/join` example. The token's secret is public.
 async fn create_join_token(cell: &Cell) {
-    let example = include_str!("../src/v1/join_example.json");
+    let example = include_str!("../v1/src/join_example.json");
     let example: Value = serde_json::from_str(example).unwrap();
     let credential: Credential = example["token"].as_str().unwrap().parse().unwrap();
     let new = NewToken {

@@ -11,12 +11,16 @@ pub const GROUPS: &[(&str, &[&str])] = &[
         &["status", "ui", "get", "describe", "events", "incident", "monitoring", "support-bundle"],
     ),
     ("Projects", &["compose", "files", "pod"]),
-    ("Container VMs", &["create", "start", "stop", "delete", "migrate", "unpin"]),
+    (
+        "Container VMs",
+        &["run", "logs", "exec", "create", "start", "stop", "delete", "migrate", "unpin"],
+    ),
     (
         "Placement",
         &["explain", "capacity", "what-if", "rule", "policy", "place", "extend", "release"],
     ),
     ("Hosts and clusters", &["host", "maintenance", "cluster", "balance", "ha"]),
+    ("Declarative settings", &["apply", "export"]),
     ("Storage and networks", &["datastore", "volume", "volume-store", "network"]),
     ("Access", &["endpoint", "token", "ca", "audit"]),
     ("Schedulers and backups", &["replica", "backup", "restore", "recover"]),

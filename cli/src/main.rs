@@ -61,6 +61,9 @@ enum Verb {
         verb: verbs::monitoring::Verb,
     },
     Explain(Box<verbs::placement::explain::Arguments>),
+    Run(Box<verbs::container::run::Arguments>),
+    Logs(verbs::container::logs::Arguments),
+    Exec(verbs::container::exec::Arguments),
     Create(Box<verbs::container::create::Arguments>),
     Start(verbs::container::change::StartArguments),
     Stop(verbs::container::change::StopArguments),
@@ -92,6 +95,8 @@ enum Verb {
         #[command(subcommand)]
         question: verbs::placement::capacity::WhatIf,
     },
+    Apply(verbs::settings::ApplyArguments),
+    Export(verbs::settings::ExportArguments),
     Events(verbs::events::Arguments),
     Audit(verbs::audit::Arguments),
     Backup(verbs::cell::backup::BackupArguments),
@@ -303,6 +308,15 @@ fn run(arguments: Arguments) -> Result<()> {
         Verb::Explain(arguments) => {
             verb(start_logging("warn"), verbs::placement::explain::run(*arguments))
         }
+        Verb::Run(arguments) => {
+            exit_with(verb(start_logging("warn"), verbs::container::run::run(*arguments))?)
+        }
+        Verb::Logs(arguments) => {
+            verb(start_logging("warn"), verbs::container::logs::run(arguments))
+        }
+        Verb::Exec(arguments) => {
+            exit_with(verb(start_logging("warn"), verbs::container::exec::run(arguments))?)
+        }
         Verb::Create(arguments) => {
             verb(start_logging("warn"), verbs::container::create::run(*arguments))
         }
@@ -347,6 +361,8 @@ fn run(arguments: Arguments) -> Result<()> {
         Verb::WhatIf { question } => {
             verb(start_logging("warn"), verbs::placement::capacity::what_if(question))
         }
+        Verb::Apply(arguments) => verb(start_logging("warn"), verbs::settings::apply(arguments)),
+        Verb::Export(arguments) => verb(start_logging("warn"), verbs::settings::export(arguments)),
         Verb::Events(arguments) => verb(start_logging("warn"), verbs::events::run(arguments)),
         Verb::Backup(arguments) => {
             verb(start_logging("warn"), verbs::cell::backup::backup(arguments))
@@ -417,9 +433,14 @@ fn run(arguments: Arguments) -> Result<()> {
     }
 }
 
-fn verb(logging: Result<()>, work: impl Future<Output = Result<()>>) -> Result<()> {
+fn verb<T>(logging: Result<()>, work: impl Future<Output = Result<T>>) -> Result<T> {
     logging?;
     actix_rt::System::new().block_on(work)
+}
+
+/// Exits with the exit code of a process in a container. A code outside 0 to 255 becomes 255.
+fn exit_with(code: i32) -> ! {
+    std::process::exit(u8::try_from(code).unwrap_or(u8::MAX).into())
 }
 
 fn version() -> String {

@@ -12,6 +12,8 @@ use berth_model::revision::OpaqueRevision;
 use eventsource_stream::{Event, EventStreamError, Eventsource as _};
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream, Stream};
+use reqwest::RequestBuilder;
+use serde::de::DeserializeOwned;
 use std::time::Duration;
 
 /// Filters for a page or stream of events.
@@ -40,11 +42,30 @@ impl EventsQuery {
     }
 }
 
+/// Options of a request for events, in addition to [`EventsQuery`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct EventsOptions {
+    /// Returns only events about the object with this full id.
+    pub object: Option<String>,
+    /// Returns the newest events instead of the oldest. Streams ignore it.
+    pub newest: bool,
+}
+
+impl EventsOptions {
+    fn query(&self, base: &EventsQuery) -> Vec<(&'static str, String)> {
+        let mut query = base.query();
+        query.extend(self.object.iter().map(|id| ("object", id.clone())));
+        query.extend(self.newest.then(|| ("newest", "true".to_owned())));
+        query
+    }
+}
+
 /// Idle timeout of an event stream. The API sends a heartbeat every 10 s.
-const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(40);
+pub(crate) const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(40);
 /// Overall timeout of one stream connection. Very long, because the idle timeout detects dead
 /// connections.
-const STREAM_TIMEOUT: Duration = Duration::from_secs(86_400);
+pub(crate) const STREAM_TIMEOUT: Duration = Duration::from_secs(86_400);
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
@@ -75,6 +96,15 @@ impl Client {
         self.get("/v1/events", &query.query()).await
     }
 
+    /// Like [`Client::events_of`], with further options.
+    pub async fn events_with(
+        &self,
+        query: &EventsQuery,
+        options: &EventsOptions,
+    ) -> Result<EventPageView, ClientError> {
+        self.get("/v1/events", &options.query(query)).await
+    }
+
     /// Streams the events of every cell revision after `after`, or of all future revisions if
     /// `after` is `None`. Resumes without gaps after a disconnect, on any scheduler. An error ends
     /// the stream, for example if `after` is too old to be retained or never existed.
@@ -90,7 +120,17 @@ impl Client {
         &self,
         query: EventsQuery,
     ) -> impl Stream<Item = Result<RevisionView, ClientError>> + Send + use<> {
-        let reader = Reader { client: self.clone(), query, messages: None, failed_attempts: 0 };
+        self.follow_with(query, EventsOptions::default())
+    }
+
+    /// Like [`Client::follow_some`], with further options.
+    pub fn follow_with(
+        &self,
+        query: EventsQuery,
+        options: EventsOptions,
+    ) -> impl Stream<Item = Result<RevisionView, ClientError>> + Send + use<> {
+        let reader =
+            Reader { client: self.clone(), query, options, messages: None, failed_attempts: 0 };
         stream::unfold(Some(reader), |reader| async move {
             let mut reader = reader?;
             match reader.next().await {
@@ -101,11 +141,12 @@ impl Client {
     }
 }
 
-type Messages = BoxStream<'static, Result<Event, EventStreamError<ClientError>>>;
+pub(crate) type Messages = BoxStream<'static, Result<Event, EventStreamError<ClientError>>>;
 
 struct Reader {
     client: Client,
     query: EventsQuery,
+    options: EventsOptions,
     messages: Option<Messages>,
     /// Number of consecutive failed attempts to read the event stream, which determines the delay
     /// before reconnecting.
@@ -149,18 +190,16 @@ impl Reader {
                     // the same revision and misses no event.
                     self.query.after = Some(self.client.newest().await?);
                 }
-                let opened = self.client.stream(&self.query).await?;
+                let query = self.options.query(&self.query);
+                let opened = self
+                    .client
+                    .open_stream(RequestKind::Read, "/v1/events", |request| request.query(&query))
+                    .await?;
                 self.messages.insert(opened)
             }
         };
         loop {
-            let event = match messages.next().await {
-                Some(Ok(event)) => event,
-                Some(Err(EventStreamError::Transport(error))) => return Err(error),
-                Some(Err(EventStreamError::Utf8(_) | EventStreamError::Parser(_))) | None => {
-                    return Err(ClientError::StreamEnded);
-                }
-            };
+            let event = next_event(messages).await?;
             if let Some(revision) = parse_event(&event)? {
                 return Ok(revision);
             }
@@ -177,22 +216,46 @@ impl Reader {
 /// event types without a revision, such as heartbeats or types added by a later version.
 fn parse_event(event: &Event) -> Result<Option<RevisionView>, ClientError> {
     match event.event.as_str() {
-        "revision" => serde_json::from_str(&event.data).map(Some).map_err(ClientError::Content),
-        "gone" => {
-            let problem: ProblemView =
-                serde_json::from_str(&event.data).map_err(ClientError::Content)?;
-            Err(ClientError::Problem(Box::new(problem)))
-        }
+        "revision" => parse_data(event).map(Some),
+        "gone" => Err(parse_problem(event)),
         _ => Ok(None),
     }
 }
 
+/// Waits for the next server-sent event. The end of the stream is an error.
+pub(crate) async fn next_event(messages: &mut Messages) -> Result<Event, ClientError> {
+    match messages.next().await {
+        Some(Ok(event)) => Ok(event),
+        Some(Err(EventStreamError::Transport(error))) => Err(error),
+        Some(Err(EventStreamError::Utf8(_) | EventStreamError::Parser(_))) | None => {
+            Err(ClientError::StreamEnded)
+        }
+    }
+}
+
+pub(crate) fn parse_data<T: DeserializeOwned>(event: &Event) -> Result<T, ClientError> {
+    serde_json::from_str(&event.data).map_err(ClientError::Content)
+}
+
+/// Converts an event that carries a problem document into an error.
+pub(crate) fn parse_problem(event: &Event) -> ClientError {
+    match parse_data::<ProblemView>(event) {
+        Ok(problem) => ClientError::Problem(Box::new(problem)),
+        Err(error) => error,
+    }
+}
+
 impl Client {
-    async fn stream(&self, query: &EventsQuery) -> Result<Messages, ClientError> {
-        let query = query.query();
+    /// Sends a request whose response is a stream of server-sent events.
+    pub(crate) async fn open_stream(
+        &self,
+        kind: RequestKind,
+        path: &str,
+        customize: impl Fn(RequestBuilder) -> RequestBuilder,
+    ) -> Result<Messages, ClientError> {
         let response = self
-            .send(RequestKind::Read, "/v1/events", |request| {
-                request.query(&query).header("accept", "text/event-stream").timeout(STREAM_TIMEOUT)
+            .send(kind, path, |request| {
+                customize(request).header("accept", "text/event-stream").timeout(STREAM_TIMEOUT)
             })
             .await?;
         // Apply the idle timeout to raw response chunks instead of parsed events, so that any

@@ -14,12 +14,18 @@
 //! The client does not retry on the same scheduler and does not cache responses.
 
 mod access;
+mod archives;
 mod availability;
 mod backup;
 mod calls;
 mod clusters;
+mod containers;
 mod error;
 mod events;
+mod exec;
+mod images;
+mod lists;
+mod logs;
 mod migrations;
 mod monitoring;
 mod networks;
@@ -27,6 +33,7 @@ mod options;
 mod placing;
 mod replicas;
 mod response;
+mod settings;
 mod tenants;
 #[cfg(test)]
 mod tests;
@@ -35,7 +42,10 @@ mod volumes;
 pub use access::Security;
 pub use berth_model::view;
 pub use error::ClientError;
-pub use events::EventsQuery;
+pub use events::{EventsOptions, EventsQuery};
+pub use exec::{TerminalOutput, TerminalReceiver, TerminalSender};
+pub use lists::{ListOptions, Listed};
+pub use logs::{LogStream, LogsQuery};
 pub use options::{ListQuery, WriteOptions};
 pub use tenants::AuditQuery;
 
@@ -82,6 +92,9 @@ enum RequestKind {
     Idempotent(Method),
     /// A `POST` that takes effect each time. Retried only if it certainly had no effect.
     NonIdempotent,
+    /// Has effects outside the cell's log, so even a 503 or 504 may follow an effect. Retried only
+    /// if the connection failed or the response is 429.
+    Unrepeatable(Method),
 }
 
 impl Client {
@@ -135,7 +148,9 @@ impl Client {
         for server in &self.servers {
             let method = match &kind {
                 RequestKind::Read => Method::GET,
-                RequestKind::Idempotent(method) => method.clone(),
+                RequestKind::Idempotent(method) | RequestKind::Unrepeatable(method) => {
+                    method.clone()
+                }
                 RequestKind::NonIdempotent => Method::POST,
             };
             let mut request = self.http.request(method, format!("{server}{path}"));
@@ -147,11 +162,21 @@ impl Client {
                 RequestKind::Read => tokio::time::timeout(self.read_timeout, result)
                     .await
                     .unwrap_or_else(|_| Err(ClientError::Silent(server.clone()))),
-                RequestKind::Idempotent(_) | RequestKind::NonIdempotent => result.await,
+                RequestKind::Idempotent(_)
+                | RequestKind::NonIdempotent
+                | RequestKind::Unrepeatable(_) => result.await,
             };
             match result {
                 Err(error) if error.is_server_unavailable() => {
-                    if kind == RequestKind::NonIdempotent && error.may_have_taken_effect() {
+                    let is_final = match kind {
+                        RequestKind::Read | RequestKind::Idempotent(_) => false,
+                        RequestKind::NonIdempotent => error.may_have_taken_effect(),
+                        RequestKind::Unrepeatable(_) => {
+                            error.may_have_taken_effect()
+                                || matches!(error.status(), Some(503 | 504))
+                        }
+                    };
+                    if is_final {
                         return Err(error);
                     }
                     if error.report_priority() >= best_error.report_priority() {
@@ -185,12 +210,26 @@ impl Client {
         options: &WriteOptions,
         body: Option<&B>,
     ) -> Result<T, ClientError> {
+        self.write_within(REQUEST_TIMEOUT, method, path, options, body).await
+    }
+
+    async fn write_within<B: Serialize + ?Sized, T: DeserializeOwned>(
+        &self,
+        timeout: Duration,
+        method: Method,
+        path: &str,
+        options: &WriteOptions,
+        body: Option<&B>,
+    ) -> Result<T, ClientError> {
         let fresh = || IdempotencyKey::random(&mut rand::rng());
         let key = options.key.unwrap_or_else(fresh).to_string();
         let if_match = options.if_match.as_ref().map(|revision| format!("\"{}\"", revision.0));
         let response = self
             .send(RequestKind::Idempotent(method), path, |request| {
-                let request = request.query(&options.query()).header("idempotency-key", &key);
+                let request = request
+                    .timeout(timeout)
+                    .query(&options.query())
+                    .header("idempotency-key", &key);
                 let request = match &if_match {
                     Some(revision) => request.header("if-match", revision),
                     None => request,

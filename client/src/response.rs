@@ -24,7 +24,7 @@ pub async fn text(response: Response) -> Result<String, ClientError> {
 
 pub async fn error_for_status(response: Response) -> Result<Response, ClientError> {
     let status = response.status();
-    if status.is_success() {
+    if status.is_success() || status == StatusCode::SWITCHING_PROTOCOLS {
         return Ok(response);
     }
     let body = text(response).await?;

@@ -2,8 +2,9 @@
 
 use crate::options::{ListQuery, WriteOptions, segment};
 use crate::view::{
-    BackupView, DrainRequest, DrainView, ListView, VolumeAdoption, VolumeChange, VolumeJobRequest,
-    VolumeScheduleRequest, VolumeScheduleView, VolumeStoreRequest, VolumeStoreView, VolumeView,
+    BackupView, DrainRequest, DrainView, ListView, NewVolumeRequest, VolumeAdoption, VolumeChange,
+    VolumeJobRequest, VolumeScheduleRequest, VolumeScheduleView, VolumeStoreRequest,
+    VolumeStoreView, VolumeView,
 };
 use crate::{Client, ClientError};
 use reqwest::Method;
@@ -16,6 +17,28 @@ impl Client {
     /// Fetches a volume by id or name. Use `endpoint/name` if the name is not unique.
     pub async fn volume(&self, volume: &str) -> Result<VolumeView, ClientError> {
         self.object(&format!("/v1/volumes/{}", segment(volume))).await
+    }
+
+    /// Creates an empty volume. Fails with `name-taken` if it exists.
+    pub async fn create_volume(
+        &self,
+        endpoint: &str,
+        request: &NewVolumeRequest,
+        options: &WriteOptions,
+    ) -> Result<VolumeView, ClientError> {
+        let path = format!("/v1/endpoints/{}/volumes", segment(endpoint));
+        self.write(Method::POST, &path, options, Some(request)).await
+    }
+
+    /// Deletes a volume and its data.
+    pub async fn delete_volume(
+        &self,
+        endpoint: &str,
+        volume: &str,
+        options: &WriteOptions,
+    ) -> Result<(), ClientError> {
+        let path = format!("/v1/endpoints/{}/volumes/{}", segment(endpoint), segment(volume));
+        self.delete(&path, options).await
     }
 
     /// Grows a volume or replaces its labels. The volume may be mounted.

@@ -24,6 +24,7 @@ export class ApiError extends Error {
     message: string,
     readonly status: number,
     readonly explanation?: Api["ExplanationView"] | null,
+    readonly code?: string,
   ) {
     super(message);
   }
@@ -60,7 +61,7 @@ export async function send(url: string, init: RequestInit = {}): Promise<Respons
   const problem: Partial<Api["ProblemView"]> = await response.json().catch(() => ({}));
   const detail = problem.detail ?? `HTTP status ${response.status}`;
   if (response.status === 401 && sentToken === token.value) setToken(null, detail);
-  throw new ApiError(detail, response.status, problem.explanation);
+  throw new ApiError(detail, response.status, problem.explanation, problem.code);
 }
 
 /** Reads this replica's local state. A stale read needs no leader, and is consistent with the event stream. */
@@ -73,6 +74,10 @@ export async function get<T>(path: string, query: Query = {}): Promise<T> {
 export async function post<T>(url: string, body?: object, method = "POST"): Promise<T> {
   const json = body && { body: JSON.stringify(body), headers: { "Content-Type": "application/json" } };
   return (await send(url, { method, ...json })).json();
+}
+
+export async function remove(path: string, query: Query = {}): Promise<void> {
+  await send(withQuery(path, query), { method: "DELETE" });
 }
 
 export function asApiError(error: unknown): ApiError {

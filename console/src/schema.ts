@@ -77,7 +77,12 @@ export interface components {
             silent_hosts: string[];
         };
         BalancingGoal: "reservations" | "use" | "pack";
-        BalancingMode: ("off" | "automatic") | "advise";
+        BalancingMode: "off" | "automatic" | "advise";
+        BreachView: {
+            at?: string | null;
+            each?: string | null;
+            who: string[];
+        };
         CallerView: {
             cell: string;
             endpoint?: string | null;
@@ -99,7 +104,7 @@ export interface components {
             restarted_on?: string | null;
             waits?: string | null;
         };
-        Cause: ("operator" | "balance") | "drain" | "rule" | "move-back" | "found";
+        Cause: "operator" | "balance" | "drain" | "rule" | "move-back" | "found";
         ClusterSummaryView: {
             allocatable: components["schemas"]["ResourcesView"];
             allocated: components["schemas"]["ResourcesView"];
@@ -129,6 +134,66 @@ export interface components {
             placed: number;
             policy: components["schemas"]["PolicyView"];
         };
+        ContainerVmRequest: {
+            auto_remove?: boolean;
+            capabilities_add?: string[];
+            capabilities_drop?: string[];
+            command?: string[];
+            cpuset?: string | null;
+            demand?: components["schemas"]["DemandRequest"];
+            device_rules?: string[];
+            devices?: components["schemas"]["DeviceRequest"][];
+            dns?: string[];
+            dns_options?: string[];
+            dns_search?: string[];
+            domain_name?: string | null;
+            endpoint?: string | null;
+            entrypoint?: string[];
+            environment?: string[];
+            exposed_ports?: string[];
+            extra_hosts?: string[];
+            groups?: string[];
+            ha?: components["schemas"]["HaRequest"] | null;
+            health_check?: components["schemas"]["HealthCheckRequest"] | null;
+            hostname?: string | null;
+            image: string;
+            init?: boolean;
+            labels?: {
+                [key: string]: string;
+            };
+            log?: components["schemas"]["LogRequest"] | null;
+            masked_paths?: string[] | null;
+            mounts?: components["schemas"]["MountRequest"][];
+            name?: string | null;
+            network?: components["schemas"]["NetworkKind"] | null;
+            networks?: components["schemas"]["NetworkAttachment"][];
+            no_new_privileges?: boolean;
+            oom_score_adjustment?: number | null;
+            open_stdin?: boolean;
+            pids_limit?: number | null;
+            ports?: components["schemas"]["PortRequest"][];
+            privileged?: boolean;
+            publish_all?: boolean;
+            pull?: components["schemas"]["PullPolicy"] | null;
+            read_only_paths?: string[] | null;
+            read_only_root?: boolean;
+            registry_credentials?: components["schemas"]["RegistryCredentials"] | null;
+            reservation?: string | null;
+            restart?: components["schemas"]["RestartRequest"] | null;
+            shm_bytes?: number | null;
+            start?: boolean;
+            stdin_once?: boolean;
+            stop_signal?: string | null;
+            stop_timeout_seconds?: number | null;
+            sysctls?: {
+                [key: string]: string;
+            };
+            tty?: boolean;
+            ulimits?: components["schemas"]["UlimitRequest"][];
+            user?: string | null;
+            volumes_from?: string[];
+            working_directory?: string | null;
+        };
         ContainerVmView: {
             addresses?: string[];
             cell: string;
@@ -143,6 +208,7 @@ export interface components {
             endpoint: string;
             entrypoint: string[];
             epoch: number;
+            health?: string | null;
             host?: string | null;
             id: string;
             image: string;
@@ -154,10 +220,15 @@ export interface components {
             migration?: components["schemas"]["MigrationView"] | null;
             modified: components["schemas"]["OpaqueRevision"];
             name: string;
+            nics?: components["schemas"]["NicView"][];
             numa_nodes?: number[];
+            paused?: boolean;
             ports?: string[];
             promise?: components["schemas"]["Promise"] | null;
+            published_ports?: components["schemas"]["PublishedPortView"][];
             reservation?: string | null;
+            restart_count?: number | null;
+            spec?: components["schemas"]["ContainerVmRequest"] | null;
             state: components["schemas"]["StateView"];
         };
         DatastoreView: {
@@ -181,6 +252,29 @@ export interface components {
             modified: components["schemas"]["OpaqueRevision"];
             name: string;
             recovery_seconds?: number | null;
+        };
+        DemandRequest: {
+            cluster?: string | null;
+            cpu_millis?: number | null;
+            cpu_shares?: number | null;
+            datastore?: string | null;
+            datastore_labels?: {
+                [key: string]: string;
+            };
+            disk_bytes?: number | null;
+            host?: string | null;
+            host_labels?: {
+                [key: string]: string;
+            };
+            machine_memory_bytes?: number | null;
+            memory_bytes?: number | null;
+            memory_reservation_bytes?: number | null;
+            memory_shares?: number | null;
+            numa?: number | null;
+            priority?: number | null;
+            resources?: {
+                [key: string]: number;
+            };
         };
         DemandView: {
             cluster?: string | null;
@@ -207,6 +301,11 @@ export interface components {
                 [key: string]: number;
             };
         };
+        DeviceRequest: {
+            path?: string | null;
+            permissions?: string | null;
+            source: string;
+        };
         DiskPlaceView: {
             datastore: string;
             name: string;
@@ -222,6 +321,27 @@ export interface components {
         DomainView: {
             level: string;
             name: string;
+        };
+        EndpointNetworkView: {
+            cell: string;
+            container_vms: number;
+            created: components["schemas"]["OpaqueRevision"];
+            created_at_ms: number;
+            endpoint: string;
+            gateway: string;
+            id: string;
+            internal: boolean;
+            ipv6_subnet?: string | null;
+            labels: {
+                [key: string]: string;
+            };
+            modified: components["schemas"]["OpaqueRevision"];
+            mtu: number;
+            name: string;
+            range: string;
+            subnet: string;
+            trust: components["schemas"]["Trust"];
+            uplink?: string | null;
         };
         EndpointPolicyView: {
             clusters: string[];
@@ -296,9 +416,31 @@ export interface components {
             summary: string;
         };
         Finding: "suspect" | "agent-down" | "partitioned" | "isolated" | "dead" | "unheard" | "datastore-lost";
+        HaGuarantee: "exactly-one" | "at-least-one" | "off";
+        HaMigration: "live" | "cold" | "never";
+        HaRequest: {
+            after?: string[];
+            expendable_delta?: boolean | null;
+            failback?: boolean | null;
+            guarantee?: components["schemas"]["HaGuarantee"] | null;
+            isolation?: components["schemas"]["IsolationResponse"] | null;
+            migration?: components["schemas"]["HaMigration"] | null;
+            relocations?: number | null;
+            restart_unhealthy?: boolean | null;
+            restarts?: number | null;
+        };
         HeadroomView: {
             cpu_millis: number;
             memory_bytes: number;
+        };
+        HealthCheckRequest: {
+            command?: string[];
+            disabled?: boolean;
+            interval_ms?: number | null;
+            retries?: number | null;
+            start_interval_ms?: number | null;
+            start_period_ms?: number | null;
+            timeout_ms?: number | null;
         };
         HostDrainView: {
             cell: string;
@@ -360,6 +502,21 @@ export interface components {
             threads: number;
             vm_overhead_bytes: number;
         };
+        ImageView: {
+            architecture: string;
+            cell: string;
+            created: components["schemas"]["OpaqueRevision"];
+            created_at_ms: number;
+            datastores: string[];
+            endpoint: string;
+            id: string;
+            labels: {
+                [key: string]: string;
+            };
+            modified: components["schemas"]["OpaqueRevision"];
+            references: string[];
+            size_bytes: number;
+        };
         ImbalanceView: {
             cpu_millionths: number;
             memory_millionths: number;
@@ -381,7 +538,7 @@ export interface components {
             timeline: components["schemas"]["MilestoneView"][];
         };
         IsolationResponse: "leave" | "shut-down" | "power-off";
-        JobStateView: ("going" | "done" | "failed") | "cancelled";
+        JobStateView: "going" | "done" | "failed" | "cancelled";
         LeavingState: "moving" | "waiting" | "failed" | "held";
         LeavingView: {
             id: string;
@@ -401,9 +558,11 @@ export interface components {
             stream: string;
             text: string;
         };
-        LogsView: {
-            lines: components["schemas"]["LogLineView"][];
-            truncated: boolean;
+        LogRequest: {
+            driver: string;
+            options?: {
+                [key: string]: string;
+            };
         };
         LossView: {
             at_ms: number;
@@ -427,7 +586,7 @@ export interface components {
             peer?: string | null;
             state: string;
         };
-        MemberRole: ("leader" | "voter") | "learner" | "leaving";
+        MemberRole: "leader" | "voter" | "learner" | "leaving";
         MemberView: {
             address: string;
             behind?: number | null;
@@ -464,6 +623,17 @@ export interface components {
             summary: string;
             what: string;
         };
+        MountKind: "volume" | "tmpfs" | "files";
+        MountRequest: {
+            kind?: components["schemas"]["MountKind"] | null;
+            no_copy?: boolean;
+            options?: string[];
+            path: string;
+            read_only?: boolean;
+            size_bytes?: number | null;
+            source?: string | null;
+            subpath?: string | null;
+        };
         MoveView: {
             explanation?: components["schemas"]["ExplanationView"] | null;
             from: string;
@@ -471,6 +641,22 @@ export interface components {
             kind: string;
             name?: string | null;
             to?: components["schemas"]["PlaceView"] | null;
+        };
+        NetworkAttachment: {
+            address?: string | null;
+            aliases?: string[];
+            gateway_priority?: number | null;
+            in_bytes_per_second?: number | null;
+            links?: string[];
+            mac_address?: string | null;
+            network: string;
+            out_bytes_per_second?: number | null;
+        };
+        NetworkKind: "none" | "egress" | "attached";
+        NicView: {
+            address?: string | null;
+            mac_address: string;
+            network: string;
         };
         NumaNodeView: {
             capacity: components["schemas"]["ResourcesView"];
@@ -515,6 +701,14 @@ export interface components {
             strategy: components["schemas"]["Strategy"];
         };
         PortHosts: "every-host" | "where-it-runs";
+        PortProtocol: "tcp" | "udp";
+        PortRequest: {
+            host_address?: string | null;
+            host_port?: number | null;
+            host_port_last?: number | null;
+            port: number;
+            protocol?: components["schemas"]["PortProtocol"] | null;
+        };
         ProblemView: {
             at?: string | null;
             code: string;
@@ -540,11 +734,30 @@ export interface components {
             name: string;
             to: string;
         };
+        PublishedPortView: {
+            host_address: string;
+            host_port: number;
+            port: number;
+            protocol: components["schemas"]["PortProtocol"];
+        };
+        PullPolicy: "never" | "always" | "missing";
+        PullProgressView: {
+            current_bytes?: number | null;
+            layer: string;
+            step: string;
+            total_bytes?: number | null;
+        };
         QuotaView: {
             container_vms?: number | null;
             cpu_millis?: number | null;
             disk_bytes?: number | null;
             memory_bytes?: number | null;
+        };
+        RegistryCredentials: {
+            identity_token?: string | null;
+            password?: string | null;
+            registry_token?: string | null;
+            username?: string | null;
         };
         ReplicasView: {
             items: components["schemas"]["MemberView"][];
@@ -553,6 +766,69 @@ export interface components {
         ResourcesView: {
             cpu_millis: number;
             memory_bytes: number;
+        };
+        RestartKind: "no" | "on-failure" | "always" | "unless-stopped";
+        RestartRequest: {
+            max_retries?: number | null;
+            policy: components["schemas"]["RestartKind"];
+        };
+        RuleKindView: {
+            kind: "together";
+            scope: string;
+        } | {
+            kind: "apart";
+            scope: string;
+            unless_same?: string | null;
+        } | {
+            count: number;
+            kind: "at-most";
+            scope: string;
+        } | {
+            kind: "spread";
+            max_skew: number;
+            scope: string;
+        } | {
+            kind: "near";
+            scope: string;
+            with: components["schemas"]["TermView"][];
+        } | {
+            from: components["schemas"]["TermView"][];
+            kind: "away";
+            scope: string;
+        } | {
+            clusters?: string[];
+            kind: "hosts";
+            labels?: components["schemas"]["TermView"][];
+            names?: string[];
+            not?: boolean;
+        } | {
+            class?: string | null;
+            kind: "datastores";
+            labels?: components["schemas"]["TermView"][];
+            names?: string[];
+            not?: boolean;
+        };
+        RuleStatusView: {
+            broken: components["schemas"]["BreachView"][];
+            kept: boolean;
+            subjects: number;
+        };
+        RuleView: {
+            cell: string;
+            created: components["schemas"]["OpaqueRevision"];
+            created_at_ms: number;
+            each?: string | null;
+            endpoint: string;
+            id: string;
+            labels: {
+                [key: string]: string;
+            };
+            modified: components["schemas"]["OpaqueRevision"];
+            name: string;
+            rule: components["schemas"]["RuleKindView"];
+            select: components["schemas"]["TermView"][];
+            status?: components["schemas"]["RuleStatusView"] | null;
+            weight?: number | null;
         };
         SampleView: {
             at_ms: number;
@@ -593,6 +869,27 @@ export interface components {
             phase: "removing";
         };
         Strategy: "pack" | "spread" | "balance";
+        TermView: {
+            label: string;
+            op: "exists";
+        } | {
+            label: string;
+            op: "absent";
+        } | {
+            label: string;
+            op: "in";
+            values: string[];
+        } | {
+            label: string;
+            op: "not-in";
+            values: string[];
+        };
+        Trust: "closed" | "outbound" | "peers" | "published" | "open";
+        UlimitRequest: {
+            hard?: number | null;
+            name: string;
+            soft?: number | null;
+        };
         UsageView: {
             container_vms: number;
             cpu_millis: number;
@@ -629,6 +926,7 @@ export interface components {
             modified: components["schemas"]["OpaqueRevision"];
             name: string;
             place: string;
+            shared?: boolean;
             size_bytes: number;
             snapshots: components["schemas"]["VolumeSnapshotView"][];
             state: string;

@@ -85,7 +85,7 @@ function useShortcuts(sections: Section[]): void {
   useLayoutEffect(() => {
     let previous = "";
     const onKeyDown = (event: KeyboardEvent) => {
-      const isTyping = event.target instanceof Element && event.target.closest("input, select, dialog");
+      const isTyping = event.target instanceof Element && event.target.closest("input, select, textarea, dialog");
       if (isTyping || event.ctrlKey || event.metaKey || event.altKey) return;
       const section = previous === "g" && sections.find(({ key }) => key === event.key);
       previous = event.key;

@@ -7,10 +7,10 @@ export const launchOptions = {
   args: ["--disable-quic", "--no-proxy-server", "--host-resolver-rules=MAP rebound.test 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"],
 };
 
-/** With FROM_DISK=1, serves the script and styles from the working tree, so berth needs no rebuild. */
+/** With FROM_DISK=1, serves the scripts and styles from the working tree, so berth needs no rebuild. */
 export async function useFilesFromDisk(context) {
   if (!process.env.FROM_DISK) return;
-  for (const [file, contentType] of [["dist/app.js", "text/javascript"], ["static/app.css", "text/css"]]) {
+  for (const [file, contentType] of [["dist/app.js", "text/javascript"], ["dist/terminal.js", "text/javascript"], ["static/app.css", "text/css"]]) {
     await context.route(`**/ui/${file.split("/")[1]}`, (route) => route.fulfill({ body: readFileSync(file), contentType }));
   }
 }

@@ -30,6 +30,10 @@ class Cell {
     return (await fetch(API + path)).json();
   }
 
+  async viewerToken() {
+    return (await this.berth("ui", "--no-browser", "--role", "viewer")).split("=")[1];
+  }
+
   token(endpoint) {
     return readFileSync(`${this.home}/${endpoint}/token`, "utf8").trim();
   }
@@ -40,8 +44,8 @@ class Cell {
     expect(response.ok, await response.text()).toBe(true);
   }
 
-  async run(endpoint, name, { Cmd = ["forever"], Labels = {}, Binds = [], memory = 512 } = {}) {
-    const HostConfig = { Binds, Memory: memory * 2 ** 20, RestartPolicy: { Name: "no" } };
+  async run(endpoint, name, { Cmd = ["forever"], Labels = {}, Binds = [], memory = 512, ...settings } = {}) {
+    const HostConfig = { Binds, Memory: memory * 2 ** 20, RestartPolicy: { Name: "no" }, ...settings };
     await this.docker(endpoint, `/containers/create?name=${name}`, JSON.stringify({ Image: "busybox", Cmd, Labels, HostConfig }));
     await this.docker(endpoint, `/containers/${name}/start`);
   }
@@ -112,4 +116,18 @@ export const test = base.extend({
 
 export function card(page, name) {
   return page.getByRole("region", { name, exact: true });
+}
+
+/** Clicks an action's button, runs `before`, then clicks the dialog's confirmation button. */
+export async function confirm(page, verb, before = async () => {}) {
+  await page.getByRole("button", { name: verb, exact: true }).click();
+  const dialog = page.getByRole("dialog");
+  await before(dialog);
+  await dialog.getByRole("button", { name: verb, exact: true }).click();
+  return dialog;
+}
+
+/** Formats `[event, data]` pairs as the response of a mocked event stream. */
+export function eventStream(...events) {
+  return { contentType: "text/event-stream", body: events.map(([event, data]) => `event: ${event}\ndata: ${JSON.stringify(data)}\n\n`).join(": heartbeat\n\n") };
 }

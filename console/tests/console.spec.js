@@ -1,16 +1,7 @@
 // Tests the console in Chromium, against a cell of real processes and simulated container VMs.
 import { readFileSync } from "node:fs";
 import { expect } from "@playwright/test";
-import { API, MARKUP, card, test } from "./cell.js";
-
-/** Clicks an action's button, runs `before`, then clicks the dialog's confirmation button. */
-async function confirm(page, verb, before = async () => {}) {
-  await page.getByRole("button", { name: verb, exact: true }).click();
-  const dialog = page.getByRole("dialog");
-  await before(dialog);
-  await dialog.getByRole("button", { name: verb, exact: true }).click();
-  return dialog;
-}
+import { API, MARKUP, card, confirm, test } from "./cell.js";
 
 test("every page loads from its URL and shows the cell's data", async ({ page, cell, open, capture }) => {
   const { host, datastore } = await cell.get("/v1/container-vms/postgres");
@@ -24,6 +15,9 @@ test("every page loads from its URL and shows the cell's data", async ({ page, c
     [`hosts/${host}`]: ["postgres", "Reserved memory"],
     "container-vms": ["kafka-1"],
     "container-vms/shop/postgres": ["starting postgres", "the cache is cold", `The scheduler chose ${host}`, "orders", "app=postgres", "of 1 CPU"],
+    images: ["busybox"],
+    networks: ["bridge"],
+    rules: ["No rules"],
     volumes: ["orders"],
     "volumes/shop/orders": ["postgres", "No snapshots"],
     datastores: [datastore],

@@ -3,6 +3,8 @@
 //! mock hosts (`api/examples/serve.rs`), so that hosts can also be lost and forgotten.
 
 use std::collections::BTreeSet;
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -25,6 +27,7 @@ fn responses_match_openapi_document_and_every_operation_can_succeed() {
     let operations = operations(&document);
     assert!(operations.len() > 40, "only {} operations: {operations:?}", operations.len());
 
+    server.send_other_requests();
     server.check("examples,fuzzing,stateful");
     let reached = successes(&server.get("metrics"));
     let missed: Vec<_> = operations.difference(&reached).collect();
@@ -70,6 +73,25 @@ impl Server {
         fetch(&format!("http://{}/{path}", self.address)).expect(path)
     }
 
+    /// Sends the requests that Schemathesis cannot generate: a WebSocket handshake and an archive.
+    fn send_other_requests(&self) {
+        let send = |line: &str, rest: &str| {
+            let mut stream = TcpStream::connect(self.address).expect("a connection");
+            write!(stream, "{line} HTTP/1.1\r\nhost: {}\r\n{rest}", self.address).expect(line);
+            BufReader::new(stream).lines().next().expect("a response").expect("a status line")
+        };
+        let handshake = "connection: upgrade\r\nupgrade: websocket\r\nsec-websocket-version: 13\r\n\
+                         sec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n";
+        let status = send("GET /v1/container-vms/worker/terminal", handshake);
+        assert!(status.contains(" 101 "), "{status}");
+        let empty_archive = "\0".repeat(1024);
+        let body = format!(
+            "content-type: application/x-tar\r\ncontent-length: 1024\r\n\r\n{empty_archive}"
+        );
+        let status = send("PUT /v1/container-vms/worker/archive?path=/etc", &body);
+        assert!(status.contains(" 204 "), "{status}");
+    }
+
     /// Runs these phases of Schemathesis. No request may get a 500.
     fn check(&self, phases: &str) {
         if let Err(report) = schemathesis(self.directory.path(), self.address, phases) {
@@ -107,7 +129,7 @@ fn operations(document: &Value) -> BTreeSet<(String, String)> {
     found
 }
 
-/// The method and path of each API operation that has returned a 2xx status, according to the
+/// The method and path of each API operation that has returned a 101 or 2xx status, according to the
 /// server's metrics.
 fn successes(metrics: &str) -> BTreeSet<(String, String)> {
     let label = |line: &str, name: &str| {
@@ -118,7 +140,7 @@ fn successes(metrics: &str) -> BTreeSet<(String, String)> {
         .lines()
         .filter(|line| line.starts_with("berth_api_requests_total{"))
         .filter(|line| label(line, "api").as_deref() == Some("placement"))
-        .filter(|line| label(line, "status").is_some_and(|status| status.starts_with('2')))
+        .filter(|line| label(line, "status").is_some_and(|status| status.starts_with(['1', '2'])))
         .filter_map(|line| Some((label(line, "method")?, label(line, "route")?)))
         .collect()
 }

@@ -48,7 +48,10 @@ fn allowed_edges() -> BTreeMap<&'static str, BTreeSet<&'static str>> {
             &["model", "wire", "metrics", "tar", "node-base", "node-datastore", "node-squashfs"],
         ),
         ("berth-node", &["model", "wire", "metrics", "lz4", "node-*"]),
-        ("berth-api", &["model", "wire", "metrics", "scheduler*"]),
+        ("berth-api-operations", &["model", "wire", "metrics", "scheduler*"]),
+        ("berth-api-docker", &["model", "wire", "metrics", "scheduler", "api-operations"]),
+        ("berth-api-v1", &["model", "wire", "metrics", "scheduler*", "api-operations"]),
+        ("berth-api", &["api-*"]),
         ("berth-guest", &["model", "wire", "tar"]),
         ("berth-client", &["model", "wire"]),
         ("berth-simulate", &["model", "wire", "metrics", "raft", "scheduler*", "node*"]),
@@ -100,10 +103,23 @@ fn pure_crates_have_no_runtime_dependencies() {
     }
 }
 
+#[test]
+fn operations_depend_on_no_http_library() {
+    let metadata = metadata();
+    let packages = metadata.workspace_packages();
+    let operations = packages.iter().find(|it| it.name.as_str() == "berth-api-operations");
+    for dependency in &operations.expect("the operations crate").dependencies {
+        let is_http = ["hyper", "http", "actix-web", "tungstenite"]
+            .iter()
+            .any(|it| dependency.name.contains(it));
+        assert!(!is_http, "the operations must not use {}", dependency.name);
+    }
+}
+
 /// A module's dependencies are the modules that it names as `crate::name` outside its tests.
 #[test]
 fn node_and_api_modules_have_no_dependency_cycle() {
-    for source in ["node/src", "api/src"].map(|source| root().join(source)) {
+    for source in ["node/src", "api/operations/src"].map(|source| root().join(source)) {
         let mut uses = BTreeMap::<String, BTreeSet<String>>::new();
         for file in rust_files(&source) {
             let inside = file
@@ -120,7 +136,7 @@ fn node_and_api_modules_have_no_dependency_cycle() {
             let others = names.filter(|name| *name != parts[0]).map(str::to_owned);
             uses.entry(parts[0].to_string()).or_default().extend(others);
         }
-        assert!(uses.get("v1").is_none_or(|used| !used.contains("docker")), "v1 uses docker");
+
         while let Some(leaf) = uses
             .keys()
             .find(|name| uses[*name].iter().all(|used| !uses.contains_key(used)))
@@ -145,7 +161,7 @@ const PURE_ZONES: &[&str] = &[
     "node/hypervisor/src/qemu/command_line",
     "node/switch/src/fabric",
     "node/switch/src/kernel/plan",
-    "api/src/translate",
+    "api/operations/src/translate",
     "simulate/src/history",
 ];
 
@@ -404,7 +420,10 @@ fn only_build_proxy_depends_on_prost() {
     let metadata = metadata();
     let users = metadata.workspace_packages().into_iter();
     let users = users.filter(|package| package.dependencies.iter().any(|it| it.name == "prost"));
-    assert_eq!(users.map(|package| package.name.to_string()).collect::<Vec<_>>(), ["berth-api"]);
+    assert_eq!(
+        users.map(|package| package.name.to_string()).collect::<Vec<_>>(),
+        ["berth-api-docker"]
+    );
 }
 
 fn resolved_packages(metadata: &Metadata) -> Vec<String> {

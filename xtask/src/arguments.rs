@@ -39,6 +39,7 @@ commands:
                            run the public suites for Docker's API, the Docker clients, Ansible and
                            Testcontainers against a running endpoint; this removes the endpoint's
                            containers. See `suites --help` for more options
+  suites openapi [STEP...] generate clients for /v1 and run them, on cells that it starts itself
   suites --data DIR        run the external data sets in DIR (CONTRIBUTING.md); needs no endpoint
   package [--dev]          build the Debian package and the tarball, and print their paths; --dev
                            packages the slower development build, in a third of the time

@@ -24,8 +24,15 @@ const FLAGS: &str = "--cfg fuzzing --cfg fuzzing_libfuzzer -Cpasses=sancov-modul
     -Cllvm-args=-sanitizer-coverage-pc-table -Cllvm-args=-sanitizer-coverage-trace-compares \
     -Clink-arg=-Wl,--unresolved-symbols=ignore-all";
 /// Large packages without fuzz tests.
-const NO_PARSERS: [&str; 6] =
-    ["berth", "berth-cli-base", "berth-local-cell", "berth-simulate", "berth-tests", "xtask"];
+const NO_PARSERS: [&str; 7] = [
+    "berth",
+    "berth-api",
+    "berth-cli-base",
+    "berth-local-cell",
+    "berth-simulate",
+    "berth-tests",
+    "xtask",
+];
 /// Default fuzzing time per parser, in seconds. `BERTH_FUZZ` overrides it.
 const SECONDS: &str = "30";
 

@@ -176,10 +176,23 @@ async fn send(cell: &Cell, caller: &Caller, request: &Request) -> Response {
         "" => caller.clone(),
         endpoint => caller.with("berth-endpoint", endpoint),
     };
+    let caller = match request.route.as_str() {
+        "PUT /v1/container-vms/{container}/archive" => {
+            caller.with("content-type", "application/x-tar")
+        }
+        _ => caller,
+    };
     let body = json!(request.body);
     let sent = caller.send(address, "", &request.line, &body);
     let answer = tokio::time::timeout(Duration::from_secs(20), sent).await;
     let answer = answer.unwrap_or_else(|_| panic!("no complete response to {}", request.text()));
+    if request.route == "PUT /v1/rules/{rule}" && answer.status == 201 {
+        // The request created a rule in the sender's own endpoint. Its id and revisions are new.
+        let rule = answer.json();
+        caller.v1(&format!("DELETE /rules/{}", text(&rule["id"])), EMPTY).await.expect(204);
+        let body = format!("{} {}", rule["endpoint"], rule["name"]);
+        return Response { body: body.into_bytes(), ..answer };
+    }
     if request.route != "POST /containers/create" || answer.status != 201 {
         return answer;
     }

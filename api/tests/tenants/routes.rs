@@ -2,7 +2,7 @@
 //! table. A placeholder such as `$container` expands to every way of referring to such an object.
 
 use berth_api::docker::routes::{ROUTES, Served};
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
@@ -187,7 +187,14 @@ pub fn v1(unused: SocketAddr) -> Vec<Request> {
             if let Some(members) = example.as_object_mut() {
                 members.remove("endpoint");
             }
-            requests.push(request("", &example));
+            let required = if template.ends_with("/archive") { "?path=/etc" } else { "" };
+            requests.push(request(required, &example));
+            // Connect and disconnect also name a network of the other tenant for an own container.
+            if path.contains("$container") && path.contains("$network") {
+                for placeholder in ["$container", "$network"] {
+                    requests.push(request("", &example).map(|it| it.replace(placeholder, "own")));
+                }
+            }
 
             let parameters = operation["parameters"].as_array().into_iter().flatten();
             for parameter in parameters.filter(|parameter| parameter["in"] == "query") {
@@ -203,6 +210,17 @@ pub fn v1(unused: SocketAddr) -> Vec<Request> {
             }
             let schema =
                 content["schema"]["$ref"].as_str().and_then(|it| document.pointer(&it[1..]));
+            if operation["operationId"] == "createContainerVm" {
+                for (member, value) in [
+                    ("mounts", json!([{"path": "/data", "source": "$volume"}])),
+                    ("volumes_from", json!(["$container"])),
+                    ("networks", json!([{"network": "$network"}])),
+                ] {
+                    let mut body = example.clone();
+                    body[member] = value;
+                    requests.push(request("", &body));
+                }
+            }
             for member in ["endpoint", "image", "reservation"] {
                 if schema.is_some_and(|schema| schema["properties"].get(member).is_some()) {
                     let mut body = example.clone();

@@ -46,32 +46,33 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         renewal::issuer_of_scheduler(&issuer_config, peers.values().map(std::net::SocketAddr::ip))
     };
     actix_rt::spawn(renewal::keep_renewed(tls.clone(), config.tls.files(), issuer));
-    let api = berth_api::v1::serve_with(
-        berth_api::v1::Options {
-            authority: config.join.as_ref().map(|join| join.authority.clone()),
-            ..berth_api::v1::Options::new(listeners.0)
-        },
-        shared.clone(),
-        scheduler.clone(),
-        tls.clone(),
-        api_metrics.clone(),
-        registry,
-    )
-    .await
-    .context("cannot serve /v1")?;
+    // The Docker API comes first, because its list of allowed registries applies to `/v1` too.
     let docker = berth_api::docker::serve_with(
         berth_api::docker::Options {
             listener: listeners.1,
             endpoint: config.docker.endpoint.clone(),
             registries: config.docker.registries.clone(),
         },
+        shared.clone(),
+        scheduler.clone(),
+        tls.clone(),
+        api_metrics.clone(),
+    )
+    .await
+    .context("cannot serve the Docker endpoint")?;
+    let api = berth_api::v1::serve_with(
+        berth_api::v1::Options {
+            authority: config.join.as_ref().map(|join| join.authority.clone()),
+            ..berth_api::v1::Options::new(listeners.0)
+        },
         shared,
         scheduler.clone(),
         tls,
         api_metrics,
+        registry,
     )
     .await
-    .context("cannot serve the Docker endpoint")?;
+    .context("cannot serve /v1")?;
     tracing::info!(
         replica = config.replica,
         api = %api.address(),

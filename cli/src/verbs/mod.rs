@@ -9,6 +9,7 @@ pub mod cell;
 pub mod cluster;
 pub mod connection;
 pub mod container;
+mod default_endpoint;
 pub mod drain;
 pub mod endpoint;
 pub mod events;
@@ -22,6 +23,7 @@ pub mod placement;
 mod polling;
 pub mod rejection;
 pub mod selector;
+pub mod settings;
 #[cfg(feature = "bench")]
 pub mod simulate;
 pub mod volume;

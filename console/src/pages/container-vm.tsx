@@ -1,4 +1,4 @@
-// The container VM page: state, placement reasons, usage, logs and actions.
+// The container VM page: state, placement reasons, usage, logs, a terminal, settings and actions.
 import type { JSX } from "preact";
 import { useState } from "preact/hooks";
 import { type Api, ApiError, type List, get, post, v1 } from "../api";
@@ -11,6 +11,8 @@ import { Events } from "../ui/events";
 import { Volumes, vmState } from "../ui/lists";
 import { useDebounced } from "../ui/paged";
 import { Logs } from "./logs";
+import { Settings, healthCheck, restartPolicy } from "./settings";
+import { Terminal } from "./terminal";
 import { Usage } from "./usage";
 
 type Vm = Api["ContainerVmView"];
@@ -46,8 +48,10 @@ function Details({ vm }: { vm: Vm }): JSX.Element {
               Size: `${cpus(demand.cpu_millis)}, ${bytes(demand.memory_bytes)} memory, ${bytes(demand.disk_bytes)} disk`,
               Started: state.phase === "running" && <Time at={state.started_at_ms} />,
               Exited: state.phase === "exited" && <><Time at={state.finished_at_ms} /> with code {state.exit_code}{state.oom_killed && ", out of memory"}</>,
-              Addresses: vm.addresses?.join(", "),
-              Ports: vm.ports?.join(", "),
+              Health: vm.health && state.phase === "running" && <Badge state={vm.health} />,
+              "Health check": healthCheck(vm),
+              "Restart policy": restartPolicy(vm),
+              Restarts: vm.restart_count || undefined,
               Failover: vm.promise?.replaceAll("-", " ") ?? "off",
             }}
           />
@@ -66,7 +70,9 @@ function Details({ vm }: { vm: Vm }): JSX.Element {
         </Card>
       </div>
       <Usage vm={vm} />
-      <Logs id={vm.id} />
+      <Logs vm={vm} />
+      <Terminal vm={vm} />
+      <Settings vm={vm} />
       <div class="halves">
         <Card title="Volumes"><Volumes query={{ container: vm.id }} without={["Endpoint", "Attached to"]} empty="It mounts no volumes." /></Card>
         <Events query={{ object: vm.id }} />

@@ -9,8 +9,11 @@ import { Cluster } from "./cluster";
 import { ContainerVm } from "./container-vm";
 import { Endpoint } from "./endpoint";
 import { Host } from "./host";
+import { Images } from "./images";
 import { Incident } from "./incident";
+import { Networks } from "./networks";
 import { Overview } from "./overview";
+import { Rules } from "./rules";
 import { Datastore, Volume } from "./storage";
 
 export interface Section {
@@ -50,9 +53,12 @@ export const SECTIONS: Section[] = [
   { path: "clusters", title: "Clusters", key: "c", All: listPage(lists.Clusters, true), One: Cluster },
   { path: "hosts", title: "Hosts", key: "h", All: listPage(lists.Hosts, true, "condition", CONDITIONS), One: Host },
   { path: "container-vms", title: "Container VMs", key: "v", forTenants: true, All: listPage(lists.ContainerVms, true, "state", PHASES), One: ContainerVm },
+  { path: "images", title: "Images", key: "a", forTenants: true, All: Images },
+  { path: "networks", title: "Networks", key: "n", forTenants: true, All: Networks },
   { path: "volumes", title: "Volumes", key: "u", forTenants: true, All: listPage(lists.Volumes, true), One: Volume },
   { path: "datastores", title: "Datastores", key: "d", All: listPage(lists.Datastores, true), One: Datastore },
   { path: "endpoints", title: "Endpoints", key: "t", forTenants: true, All: listPage(lists.Endpoints, true), One: Endpoint },
+  { path: "rules", title: "Rules", key: "r", forTenants: true, All: Rules },
   { path: "incidents", title: "Incidents", key: "i", All: listPage(lists.Incidents, false, "state", ["open", "closed"]), One: Incident },
   { path: "migrations", title: "Migrations", key: "m", All: listPage(lists.Migrations, false, "state", ["open", "ended"]) },
   { path: "events", title: "Events", key: "e", forTenants: true, All: AllEvents },

@@ -3,7 +3,8 @@ import type { ComponentChildren, JSX } from "preact";
 import { useLayoutEffect, useRef, useState } from "preact/hooks";
 import { type ApiError, asApiError } from "../api";
 import { refreshAll } from "../live";
-import { Failure, Notice } from "./basics";
+import { useRights } from "../session";
+import { type Columns, Failure, Notice } from "./basics";
 
 export interface Progress {
   /** Updates the progress display. `share` is the completed fraction, from 0 to 1, if known. */
@@ -38,6 +39,17 @@ export function Action(props: ActionProps): JSX.Element {
       {isOpen && <Dialog {...props} onClose={() => setOpen(false)} />}
     </>
   );
+}
+
+/**
+ * Returns a table column with a Delete button for operators, and the dialog of these buttons.
+ * Render the dialog outside the table, so that it keeps its object when the rows change.
+ */
+export function useDeletion<T>(describe: (row: T) => Pick<ActionProps, "of" | "run" | "children">, isDeletable?: (row: T) => boolean): [Columns<T>, ComponentChildren] {
+  const [row, setRow] = useState<T>();
+  const button = (it: T) => (isDeletable?.(it) ?? true) && <button aria-label={`Delete ${describe(it).of}`} onClick={() => setRow(it)}>Delete</button>;
+  const dialog = row && <Dialog verb="Delete" danger {...describe(row)} onClose={() => setRow(undefined)} />;
+  return [useRights().operates ? { Actions: button } : {}, dialog];
 }
 
 function Dialog({ verb, of, danger, run, children, onClose }: ActionProps & { onClose: () => void }): JSX.Element {

@@ -23,15 +23,16 @@ export function fullName(object: { name: string; endpoint: string }): string {
   return `${object.endpoint}/${object.name}`;
 }
 
-export function vmState({ state, condition, migration }: Api["ContainerVmView"]): string {
+export function vmState({ state, condition, migration, paused }: Api["ContainerVmView"]): string {
   if (condition) return condition;
   if (migration) return "migrating";
+  if (paused) return "paused";
   return "stopping" in state && state.stopping ? "stopping" : state.phase;
 }
 
 export const ContainerVms = listOf<Api["ContainerVmView"]>(
   "/v1/container-vms",
-  { fields: "name,endpoint,state,condition,migration,image_reference,host,cluster,demand" },
+  { fields: "name,endpoint,state,condition,migration,paused,image_reference,host,cluster,demand" },
   "No container VMs. Start one with docker run.",
   {
     Name: (vm) => <Link kind="container-vms" name={fullName(vm)}>{vm.name}</Link>,

@@ -55,11 +55,13 @@ pub const BOOT_LABEL: &str = "berth.boot";
 /// Value of the `berth.boot` label that makes the VM boot from scratch instead of from a template
 /// VM. It then shares nothing with other VMs, not even its kernel's memory layout.
 pub const COLD_BOOT: &str = "cold";
+/// Container label with the id of a reservation to use for the first start.
+pub const RESERVATION_LABEL: &str = "berth.reservation";
 
 /// Returns a warning for each `berth.*` label that has no effect on a container. The labels under
 /// `berth.ha` are validated when the container is created.
 pub fn label_warnings(labels: &BTreeMap<String, String>) -> Vec<String> {
-    const RECOGNIZED: [&str; 3] = ["boot", "cluster", "ha"];
+    const RECOGNIZED: [&str; 4] = ["boot", "cluster", "ha", "reservation"];
     // `docker inspect` adds these `berth.*` labels to its output. They cause no warning, because a
     // client that re-creates a container from that output copies them all.
     const ADDED_BY_INSPECT: [&str; 3] = ["host", "datastore", "delta-replaced"];
@@ -75,8 +77,8 @@ pub fn label_warnings(labels: &BTreeMap<String, String>) -> Vec<String> {
     };
     let warning = |label| {
         format!(
-            "label {label:?} has no effect: berth reads {BOOT_LABEL}, berth.cluster, berth.ha and \
-             berth.ha.*"
+            "label {label:?} has no effect: berth reads {BOOT_LABEL}, berth.cluster, \
+             {RESERVATION_LABEL}, berth.ha and berth.ha.*"
         )
     };
     labels.keys().filter(is_unknown).map(warning).collect()

@@ -25,14 +25,41 @@ pub const VALUES_MAX: u32 = 64;
 pub const TERM_VALUE_MAX: u32 = 63;
 /// Pattern for an image reference or ID.
 pub const IMAGE: &str = "^(sha256:[0-9a-f]{1,64}|[a-z0-9]+([._-][a-z0-9]+)*(:[0-9]{1,5})?\
-                         (/[a-z0-9]+([._-][a-z0-9]+)*)*(:[A-Za-z0-9_][A-Za-z0-9._-]{0,127})?)$";
+                         (/[a-z0-9]+([._-][a-z0-9]+)*)*(:[A-Za-z0-9_][A-Za-z0-9._-]{0,127})?\
+                         (@sha256:[0-9a-f]{64})?)$";
 pub const IMAGE_MAX: u32 = 512;
 /// Pattern for a command argument: any string without a NUL, at which the kernel would truncate it.
 pub const WORD: &str = "^[^\\u0000]*$";
+/// Maximum length of the value of a volume's label.
 pub const WORD_MAX: u32 = 8192;
-/// Maximum number of a container's arguments, chosen so that even maximum-length arguments fit in
-/// one Raft log entry.
-pub const WORDS_MAX: u32 = 100;
+/// Maximum length of an argument or environment variable. With its NUL, that is Linux's 128 KiB.
+pub const ARGUMENT_MAX: u32 = (128 << 10) - 1;
+/// Maximum size in bytes of a request that creates a container, in both APIs. The command that is
+/// built from it must fit in one Raft log entry.
+pub const CREATE_BYTES_MAX: usize = 768 << 10;
+/// Maximum size in bytes of an exec's settings, in both APIs. A node stores thousands of execs.
+pub const EXEC_BYTES_MAX: usize = 128 << 10;
+/// Maximum length of each of stdin, stdout and stderr in an exec without a WebSocket.
+pub const EXEC_OUTPUT_MAX: usize = 1 << 20;
+/// Maximum size in bytes of an archive that is copied into a container, in both APIs.
+pub const ARCHIVE_BYTES_MAX: u64 = 1 << 40;
+/// Maximum number of arguments or environment variables. No request within [`CREATE_BYTES_MAX`]
+/// has more.
+pub const WORDS_MAX: u32 = 1 << 18;
+/// Pattern for printable ASCII text.
+pub const TEXT: &str = "^[ -~]+$";
+/// Maximum length of the short lists in a container's settings, such as capabilities and aliases.
+pub const LIST_MAX: u32 = 256;
+pub const MOUNTS_MAX: u32 = 256;
+pub const PORTS_MAX: u32 = 256;
+/// Pattern for an exposed port or port range.
+pub const EXPOSED_PORT: &str = "^[1-9][0-9]{0,4}(-[1-9][0-9]{0,4})?(/(tcp|udp|sctp))?$";
+/// Pattern for a list of CPUs.
+pub const CPUSET: &str = "^[0-9]+(-[0-9]+)?(,[0-9]+(-[0-9]+)?)*$";
+/// Maximum of each time in a health check: 366 days.
+pub const HEALTH_MS_MAX: u64 = 366 * 86_400_000;
+/// Maximum length of a registry's password or token.
+pub const SECRET_MAX: u32 = 16 << 10;
 /// Pattern for an environment variable: `NAME=value`, or `NAME` to unset an image's variable.
 pub const VARIABLE: &str = "^[^=\\u0000][^\\u0000]*$";
 pub const PATH: &str = "^/[^\\u0000]*$";
@@ -231,12 +258,19 @@ fn words_of(pattern: &str) -> Schema {
     json_schema!({
         "type": "array",
         "maxItems": WORDS_MAX,
-        "items": {"type": "string", "pattern": pattern, "maxLength": WORD_MAX},
+        "items": {"type": "string", "pattern": pattern, "maxLength": ARGUMENT_MAX},
     })
 }
 
 pub fn words(_: &mut SchemaGenerator) -> Schema {
     words_of(WORD)
+}
+
+/// Schema of a command line, which has at least the program.
+pub fn command(_: &mut SchemaGenerator) -> Schema {
+    let mut schema = words_of(WORD);
+    schema.insert("minItems".to_owned(), 1.into());
+    schema
 }
 
 pub fn variables(_: &mut SchemaGenerator) -> Schema {

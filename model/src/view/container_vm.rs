@@ -1,8 +1,8 @@
 //! Container VMs: requests and status.
 
 use super::{
-    DemandRequest, DemandView, ExplanationView, LossView, MetaView, MigrationView, PlaceView,
-    VictimView, bounds,
+    ContainerVmOptions, DemandRequest, DemandView, ExplanationView, LossView, MetaView,
+    MigrationView, NicView, PlaceView, PublishedPortView, VictimView, bounds,
 };
 use crate::availability::Promise;
 use crate::revision::OpaqueRevision;
@@ -66,6 +66,24 @@ pub struct ContainerVmView {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub migration: Option<MigrationView>,
     pub demand: DemandView,
+    /// `starting`, `healthy` or `unhealthy`, if the container has a health check and has run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub health: Option<String>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub paused: bool,
+    /// Number of restarts by the restart policy since a client last started the container.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restart_count: Option<u32>,
+    /// The ports that `ports` lists, as objects.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub published_ports: Vec<PublishedPortView>,
+    /// The container VM's NICs. A list has them only if `fields` selects them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub nics: Vec<NicView>,
+    /// The current settings, as a request that would create an equal container VM. A list has them
+    /// only if `fields` selects them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub spec: Option<Box<ContainerVmOptions>>,
 }
 
 /// The state of a container VM.
@@ -131,9 +149,10 @@ pub struct TrialView {
     pub demand: DemandView,
 }
 
-/// The body of `POST /v1/container-vms`.
+/// The basic settings of a new container VM. [`ContainerVmOptions`] adds the others.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "BasicContainerVmRequest")]
 pub struct ContainerVmRequest {
     /// Reference or id of an image of the endpoint. `system` can use the images of all endpoints.
     #[schemars(length(min = 1, max = bounds::IMAGE_MAX), regex(pattern = bounds::IMAGE))]
@@ -142,7 +161,8 @@ pub struct ContainerVmRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 2, max = bounds::NAME_MAX), regex(pattern = bounds::CONTAINER_NAME))]
     pub name: Option<String>,
-    /// Name of the owning endpoint. Defaults to `system`.
+    /// Name of the owning endpoint. Defaults to a tenant's own, and else to `system`, which has no
+    /// volumes, networks or registry access.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
     pub endpoint: Option<String>,
@@ -182,7 +202,7 @@ pub struct ContainerVmRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 44, max = 44), regex(pattern = "^reservation-[0-9a-f]{32}$"))]
     pub reservation: Option<String>,
-    /// Defaults to outbound connections only.
+    /// Without `networks`, defaults to outbound connections and published ports only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<NetworkKind>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -205,7 +225,7 @@ pub enum NetworkKind {
     None,
     /// Outbound connections only.
     Egress,
-    /// Attached to networks of its endpoint. Only the Docker API creates such container VMs.
+    /// Attached to the networks in `networks`, or else to `bridge`, as a Docker container is.
     Attached,
 }
 

@@ -14,18 +14,22 @@ mod capacity;
 mod cell;
 mod cluster;
 mod container_network;
+mod container_options;
 mod container_vm;
 mod datastore;
 mod demand;
 mod endpoint;
+mod endpoint_network;
 mod endpoint_policy;
 mod event;
+mod exec;
 mod explanation;
 mod host;
 mod image;
 mod incident;
 mod migration;
 mod monitoring;
+mod mount;
 mod network;
 mod observation;
 mod overview;
@@ -35,6 +39,7 @@ mod problem;
 mod replicas;
 mod revocation;
 mod rule;
+mod settings;
 mod token;
 mod volume;
 mod volume_job;
@@ -49,6 +54,11 @@ pub use cluster::{
     ClusterView, FailoverRequest,
 };
 pub use container_network::{ContainerNetworkRequest, ContainerNetworkView};
+pub use container_options::{
+    ContainerVmOptions, ContainerVmPatch, DeviceRequest, HaGuarantee, HaMigration, HaRequest,
+    HealthCheckRequest, LogRequest, RenameRequest, RestartKind, RestartRequest, SignalRequest,
+    UlimitRequest,
+};
 pub use container_vm::{
     ContainerVmRequest, ContainerVmView, NetworkKind, StateView, StopRequest, TrialView,
 };
@@ -58,13 +68,21 @@ pub use endpoint::{
     DockerSettings, EndpointPatch, EndpointRequest, EndpointSettings, EndpointView, QuotaPatch,
     QuotaView, UsageView,
 };
+pub use endpoint_network::{
+    EndpointNetworkView, NetworkAttachment, NewNetworkRequest, NicRequest, NicView, PortProtocol,
+    PortRequest, PublishedPortView,
+};
 pub use endpoint_policy::{
     DockerAddressView, EndpointDeletionView, EndpointPolicyPatch, EndpointPolicyView,
 };
 pub use event::{EventPageView, EventView, RevisionView};
+pub use exec::{
+    BEARER_PROTOCOL, ExecOptions, ExecProcess, ExecResultView, TERMINAL_PROTOCOL, TERMINAL_STDERR,
+    TERMINAL_STDOUT, TerminalControl, TerminalEnd, TerminalRequest,
+};
 pub use explanation::{ExplanationView, HostRefusalView};
 pub use host::{DomainView, HostPatch, HostView, NumaNodeView, ResourcesView};
-pub use image::ImageView;
+pub use image::{ImageView, PullPolicy, PullProgressView, PullRequest, RegistryCredentials};
 pub use incident::{
     CasualtyView, EvidenceView, IncidentView, LeftRunView, LossView, MilestoneView,
 };
@@ -76,6 +94,7 @@ pub use migration::{
 pub use monitoring::{
     MonitorCertificateRequest, MonitorRevocationRequest, MonitorRevocationView, TargetGroupView,
 };
+pub use mount::{MountKind, MountRequest};
 pub use network::NetworkView;
 pub use observation::{LogLineView, LogsView, PlacementReasonsView, SampleView};
 pub use overview::{
@@ -93,11 +112,14 @@ pub use revocation::{CertifiedRole, RevocationRequest, RevocationView, Revocatio
 pub use rule::{
     BreachView, RuleKindView, RulePut, RuleRequest, RuleStatusView, RuleView, TermView,
 };
+pub use settings::{ApplyView, FieldChangeView, ObjectChangeView};
 pub use token::{
     CertificateRequest, CertificateView, GrantView, JoinRequest, JoinedView, NewTokenView,
     TokenRequest, TokenView,
 };
-pub use volume::{VolumeAdoption, VolumeChange, VolumeStoreRequest, VolumeStoreView, VolumeView};
+pub use volume::{
+    NewVolumeRequest, VolumeAdoption, VolumeChange, VolumeStoreRequest, VolumeStoreView, VolumeView,
+};
 pub use volume_job::{
     BackupView, DrainRequest, DrainView, DrainedVolumeView, JobStateView, VolumeJobRequest,
     VolumeJobView, VolumeScheduleRequest, VolumeScheduleView, VolumeSnapshotView,

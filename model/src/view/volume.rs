@@ -38,6 +38,33 @@ pub struct VolumeView {
     /// The current or last job.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub job: Option<VolumeJobView>,
+    /// Whether several container VMs can write the volume, through a file server.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub shared: bool,
+}
+
+/// The body of `POST /v1/endpoints/{endpoint}/volumes`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct NewVolumeRequest {
+    #[schemars(length(min = 2, max = bounds::NAME_MAX), regex(pattern = bounds::CONTAINER_NAME))]
+    pub name: String,
+    /// Label of a volume store. Defaults to `default`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
+    pub store: Option<String>,
+    /// Defaults to the store's setting.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = bounds::DISK_MIN, max = bounds::VOLUME_MAX))]
+    pub size_bytes: Option<u64>,
+    /// Let several container VMs write the volume, through a file server.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub shared: bool,
+    /// The label `berth.cluster` selects the volume's cluster.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(schema_with = "bounds::labels")]
+    pub labels: BTreeMap<String, String>,
 }
 
 /// The body of `PATCH /v1/volumes/{volume}`. Set exactly one field.

@@ -94,6 +94,13 @@ pub const ACTIONS: &[Action] = &[
         let query = it.pick(&["", "?wait=5", "?dry_run=true"]);
         let mut body = v1_container(it);
         (body["demand"], body["labels"]) = (demand(it), labels(it));
+        if it.percent(30) {
+            body["mounts"] = json!([{"path": "/data", "source": it.pick(&VOLUMES)}]);
+        }
+        if it.percent(20) {
+            body["networks"] = json!([{"network": it.pick(&NETWORKS)}]);
+        }
+        body["restart"] = json!({"policy": it.pick(&["no", "no", "always", "on-failure"])});
         it.v1(&format!("POST /container-vms{query}"), body).is_ok()
     }),
     action("v1 reserve", 3, |it| {
@@ -108,6 +115,32 @@ pub const ACTIONS: &[Action] = &[
     action("v1 stop", 2, |it| {
         let name = it.pick(&CONTAINERS);
         it.v1(&format!("POST /container-vms/{name}/stop"), json!({"grace_seconds": 1})).is_ok()
+    }),
+    action("v1 restart, pause", 3, |it| {
+        let verb = it.pick(&["restart?wait=5", "pause", "unpause", "unpause"]);
+        on_vm(it, &format!("POST /container-vms/{{}}/{verb}"))
+    }),
+    action("v1 change", 3, |it| {
+        let (name, new_name) = (it.pick(&CONTAINERS), it.pick(&CONTAINERS));
+        let (method, part, body) = match it.pick(&["patch", "rename", "signal"]) {
+            "patch" => ("PATCH", "", json!({"memory_bytes": it.pick(&[64, 256]) * MIB})),
+            "rename" => ("POST", "/rename", json!({"name": new_name})),
+            _ => ("POST", "/signal", json!({"signal": "KILL"})),
+        };
+        it.v1(&format!("{method} /container-vms/{name}{part}"), body).is_ok()
+    }),
+    action("v1 connect", 2, |it| {
+        let (method, network) = (it.pick(&["PUT", "DELETE"]), it.pick(&NETWORKS));
+        on_vm(it, &format!("{method} /container-vms/{{}}/networks/{network}"))
+    }),
+    action("v1 volume, network", 2, |it| {
+        let (kind, names) = it.pick(&[("volumes", &VOLUMES[..2]), ("networks", &NETWORKS[..])]);
+        let (name, endpoint) = (it.pick(names), it.tenant.expect("a tenant").name);
+        match it.percent(70) {
+            true => it.v1(&format!("POST /endpoints/{endpoint}/{kind}"), json!({"name": name})),
+            false => it.v1(&format!("DELETE /endpoints/{endpoint}/{kind}/{name}"), NONE),
+        }
+        .is_ok()
     }),
     action("v1 unpin", 1, |it| on_vm(it, "POST /container-vms/{}/unpin")),
     action("v1 delete", 2, |it| on_vm(it, "DELETE /container-vms/{}?force=true")),

@@ -43,7 +43,7 @@ fn is_served(address: &str, (path, method): &Item) -> bool {
 /// The routes that have a handler, parsed from the route table's source, because no API document
 /// lists them.
 fn known_routes() -> Items {
-    let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../api/src/docker/routes.rs");
+    let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../api/docker/src/routes.rs");
     let source = std::fs::read_to_string(file).expect("the route table");
     let rows = source.lines().filter(|line| line.contains("\", By("));
     rows.map(|row| row.split('"').collect::<Vec<_>>()).map(|row| item(row[3], row[1])).collect()

@@ -7,6 +7,7 @@
 mod engine;
 mod images;
 mod mobility;
+mod native_commands;
 mod networks;
 mod pods;
 mod projects;
@@ -25,7 +26,7 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 #[test]
 fn images_and_containers_work_with_stock_docker_client() {
     let cell = || Cell::up_with_defaults("sc", 23000, &["--insecure-registry", "10.83.0.0/16"]);
-    run(cell, &[images::story, running_container::story, engine::story]);
+    run(cell, &[images::story, running_container::story, engine::story, native_commands::story]);
 }
 
 #[test]

@@ -40,7 +40,8 @@ pub fn stage(workspace: &Workspace, kernel: &Kernel, docs: &Path) -> Result<Stri
         let text = fs::read(&from).with_context(|| format!("cannot read {}", from.display()))?;
         fs::write(folder.join(to), text)?;
     }
-    write(&folder.join("preact.txt"), &console_notice(&workspace.root)?)?;
+    write(&folder.join("preact.txt"), &console_notice(&workspace.root, "app.js")?)?;
+    write(&folder.join("xterm.txt"), &console_notice(&workspace.root, "terminal.js")?)?;
     write(&folder.join("crates.txt"), &crate_notices(&metadata(workspace)?)?)?;
     let glibc = capture(command("dpkg-query").args(["-W", "-f=${source:Version}", "libc6-dev"]))?;
     let summary = include_str!("copyright").replace("@LINUX@", linux).replace("@GLIBC@", &glibc);
@@ -48,10 +49,10 @@ pub fn stage(workspace: &Workspace, kernel: &Kernel, docs: &Path) -> Result<Stri
     Ok(format!("linux (= {linux}), glibc (= {glibc})"))
 }
 
-/// Extracts the licence of the web console's only dependency from the comment at the start of its
+/// Extracts the licences of the web console's dependencies from the comment at the start of a
 /// JavaScript bundle.
-fn console_notice(source: &Path) -> Result<String> {
-    let bundle = fs::read_to_string(source.join("console/dist/app.js"))?;
+fn console_notice(source: &Path, file: &str) -> Result<String> {
+    let bundle = fs::read_to_string(source.join("console/dist").join(file))?;
     let notice = bundle.split_once("/*!").and_then(|(_, rest)| rest.split_once("*/"));
     Ok(format!("{}\n", notice.context("the console's bundle has no licence")?.0.trim()))
 }
@@ -138,6 +139,9 @@ mod tests {
         assert!(
             notices.contains("Permission is hereby granted") && !notices.contains("Licence: \n")
         );
-        assert!(console_notice(&workspace.root).unwrap().contains("Permission is hereby granted"));
+        for (file, package) in [("app.js", "preact"), ("terminal.js", "@xterm/xterm")] {
+            let notice = console_notice(&workspace.root, file).unwrap();
+            assert!(notice.contains(package) && notice.contains("Permission is hereby granted"));
+        }
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! This module prepares images and programs. `tests/suites/run.py` fetches the suites, runs them
 //! and counts the results. With `--data`, the external data sets are run instead; see [`data`].
+//! The suite `openapi` tests generated clients of `/v1`, and starts its own cells.
 
 mod data;
 
@@ -21,6 +22,11 @@ use crate::tools;
 pub fn run(install: bool, arguments: Vec<OsString>) -> Result<()> {
     if arguments.iter().any(|argument| argument.to_string_lossy().starts_with(data::OPTION)) {
         return data::run(&arguments);
+    }
+    if let Some((_, options)) = arguments.split_first().filter(|(name, _)| *name == "openapi") {
+        let mut suite = command("python3");
+        suite.arg(Workspace::find()?.root.join("tests/suites/openapi/main.py")).args(options);
+        return succeed(suite.envs(crate::test::environment(install)?));
     }
     let mut steps = Steps::new();
     let apt = Apt::new(install);

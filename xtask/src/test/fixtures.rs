@@ -5,6 +5,7 @@
 //! | `BERTH_ASSETS` | the directory of kernel and initramfs |
 //! | `BERTH_IMAGES` | the directory of image archives |
 //! | `PROMETHEUS`, `PROMTOOL`, `DOCKER_REGISTRY`, `DOCKER_COMPOSE`, `SCHEMATHESIS` | the paths of these programs |
+//! | `BERTH_SUITES_CACHE` | the directory for the client generators |
 //! | `NFS_GANESHA` | the directories of an NFS server's packages |
 //! | `PATH` | a search path with a `docker` client |
 //! | `BERTH_ACCELERATOR` | `tcg` if the CPU lacks virtualisation support, unless the user has set it |
@@ -64,6 +65,7 @@ pub fn prepare(
         ("DOCKER_COMPOSE".to_owned(), compose.into()),
         ("NFS_GANESHA".to_owned(), programs.nfs_server),
         ("SCHEMATHESIS".to_owned(), schemathesis.into()),
+        ("BERTH_SUITES_CACHE".to_owned(), cache.path("suites").into()),
         ("PATH".to_owned(), programs.path),
     ];
     let cpuinfo = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();

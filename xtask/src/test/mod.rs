@@ -58,13 +58,15 @@ pub fn test(install: bool, options: &TestOptions) -> Result<()> {
 
 /// Prints the environment variables that [`test`] would set, for running single tests by hand.
 pub fn print_environment(install: bool) -> Result<()> {
-    let mut steps = Steps::new();
-    let workspace = Workspace::find()?;
-    for (name, value) in prepare(&mut steps, &workspace, install, Some(ImageSet::All), |_| Ok(()))?
-    {
+    for (name, value) in environment(install)? {
         println!("export {name}='{}'", value.to_string_lossy().replace('\'', r"'\''"));
     }
     Ok(())
+}
+
+/// Builds berth and the fixtures, and returns the variables that tests with guests get.
+pub fn environment(install: bool) -> Result<Environment> {
+    prepare(&mut Steps::new(), &Workspace::find()?, install, Some(ImageSet::All), |_| Ok(()))
 }
 
 fn all(steps: &mut Steps, install: bool, options: &TestOptions) -> Result<()> {

@@ -41,6 +41,7 @@ const FLEET: &[&str] = &[
     "availability::",
     "bench::network_bench",
     "container_networks::",
+    "generated_clients::python_client_runs",
     "process_kills::",
     "many_networks::",
     "metrics::prometheus_discovers",

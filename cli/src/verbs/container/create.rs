@@ -8,7 +8,6 @@ use anyhow::{Context, Result};
 use berth_client::WriteOptions;
 use berth_client::view::ContainerVmRequest;
 use berth_model::IdempotencyKey;
-use std::collections::BTreeMap;
 
 /// Create a container VM.
 #[derive(Clone, Debug, clap::Args)]
@@ -21,14 +20,30 @@ pub struct Arguments {
     /// Command and arguments [default: the image's command].
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     command: Vec<String>,
-    #[command(flatten)]
-    demand: DemandArguments,
-    /// Name of the container VM [default: a generated name].
-    #[arg(long)]
-    name: Option<String>,
     /// Endpoint that owns the container VM [default: system].
     #[arg(long)]
     endpoint: Option<String>,
+    #[command(flatten)]
+    container: ContainerArguments,
+    /// Start the container VM after creating it.
+    #[arg(long)]
+    start: bool,
+    /// Do not wait until the container VM is placed (and started, with --start).
+    #[arg(long)]
+    no_wait: bool,
+    /// Key that makes retries safe: requests with the same key create one container VM.
+    #[arg(long, value_name = "KEY")]
+    idempotency_key: Option<IdempotencyKey>,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+/// The flags that `berth create` and `berth run` share.
+#[derive(Clone, Debug, clap::Args)]
+pub struct ContainerArguments {
+    /// Name of the container VM [default: a generated name].
+    #[arg(long)]
+    name: Option<String>,
     /// Environment variable, as NAME=value (repeatable).
     #[arg(long, short)]
     env: Vec<String>,
@@ -50,36 +65,35 @@ pub struct Arguments {
     /// Remove the container VM when it exits.
     #[arg(long)]
     rm: bool,
-    /// Start the container VM after creating it.
-    #[arg(long)]
-    start: bool,
-    /// Do not wait until the container VM is placed (and started, with --start).
-    #[arg(long)]
-    no_wait: bool,
-    /// Key that makes retries safe: requests with the same key create one container VM.
-    #[arg(long, value_name = "KEY")]
-    idempotency_key: Option<IdempotencyKey>,
     #[command(flatten)]
-    connection: Connection,
+    demand: DemandArguments,
+}
+
+impl ContainerArguments {
+    pub fn request(self, image: String, command: Vec<String>) -> ContainerVmRequest {
+        ContainerVmRequest {
+            image,
+            command,
+            demand: self.demand.request(),
+            reservation: self.reservation,
+            name: self.name,
+            environment: self.env,
+            user: self.user,
+            working_directory: self.workdir,
+            hostname: self.hostname,
+            auto_remove: self.rm,
+            labels: self.label.into_iter().collect(),
+            ..ContainerVmRequest::default()
+        }
+    }
 }
 
 pub async fn run(arguments: Arguments) -> Result<()> {
     let client = arguments.connection.client()?;
     let request = ContainerVmRequest {
-        image: arguments.image,
-        demand: arguments.demand.request(),
-        reservation: arguments.reservation,
-        name: arguments.name,
         endpoint: arguments.endpoint,
-        command: arguments.command,
-        environment: arguments.env,
-        user: arguments.user,
-        working_directory: arguments.workdir,
-        hostname: arguments.hostname,
-        auto_remove: arguments.rm,
-        labels: arguments.label.into_iter().collect::<BTreeMap<_, _>>(),
         start: arguments.start,
-        ..ContainerVmRequest::default()
+        ..arguments.container.request(arguments.image, arguments.command)
     };
     let options = WriteOptions {
         wait: !arguments.no_wait,

@@ -1,4 +1,10 @@
-//! Subcommands that create, start, stop and delete container VMs.
+//! Subcommands that create, run, change and delete container VMs, and work inside them.
 
 pub mod change;
 pub mod create;
+pub mod exec;
+pub mod logs;
+mod pull;
+pub mod run;
+mod settings;
+mod syntax;

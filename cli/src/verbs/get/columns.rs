@@ -4,9 +4,9 @@ use super::super::selector;
 use berth_cli_base::units;
 use berth_client::view::{
     AdmissionView, BackupView, ClusterPolicyView, ClusterView, ContainerNetworkView,
-    ContainerVmView, DatastoreView, EndpointView, HostView, ImageView, JobStateView, NetworkView,
-    PortHosts, QuotaView, ReservationView, RuleKindView, RuleView, StateView, VolumeScheduleView,
-    VolumeStoreView, VolumeView,
+    ContainerVmView, DatastoreView, EndpointNetworkView, EndpointView, HostView, ImageView,
+    JobStateView, NetworkView, PortHosts, QuotaView, ReservationView, RuleKindView, RuleView,
+    StateView, VolumeScheduleView, VolumeStoreView, VolumeView,
 };
 
 /// Table layout for one kind of object.
@@ -167,7 +167,7 @@ pub const DATASTORES: Columns<DatastoreView> = Columns {
             units::bytes(store.free_bytes),
             units::bytes(store.capacity_bytes),
             units::bytes(store.charged_bytes),
-            store.hosts.join(","),
+            first_hosts(&store.hosts),
             store.locks.clone().unwrap_or_default(),
             store.recovery_seconds.map(|seconds| format!("{seconds} s")).unwrap_or_default(),
             if store.maintenance { "yes" } else { "no" }.to_owned(),
@@ -175,6 +175,30 @@ pub const DATASTORES: Columns<DatastoreView> = Columns {
         ]
     },
     name: |store| &store.name,
+};
+
+/// Lists the first three hosts, and counts the others.
+fn first_hosts(hosts: &[String]) -> String {
+    match hosts.split_at_checked(3) {
+        Some((first, rest)) if !rest.is_empty() => format!("{},+{}", first.join(","), rest.len()),
+        Some(_) | None => hosts.join(","),
+    }
+}
+
+pub const ENDPOINT_NETWORKS: Columns<EndpointNetworkView> = Columns {
+    header: &["name", "endpoint", "subnet", "gateway", "internal", "uplink", "containers"],
+    row: |network| {
+        vec![
+            network.name.clone(),
+            network.meta.endpoint.clone(),
+            network.subnet.clone(),
+            network.gateway.clone(),
+            if network.internal { "yes" } else { "no" }.to_owned(),
+            network.uplink.clone().unwrap_or_default(),
+            network.container_vms.to_string(),
+        ]
+    },
+    name: |network| &network.name,
 };
 
 pub const NETWORKS: Columns<NetworkView> = Columns {
@@ -470,4 +494,16 @@ fn state(container: &ContainerVmView) -> String {
 /// Abbreviates an id to its first 12 characters, after removing any `sha256:` prefix.
 fn short(id: &str) -> String {
     id.strip_prefix("sha256:").unwrap_or(id).chars().take(12).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn host_column_counts_hosts_after_third() {
+        let hosts = ["h1", "h2", "h3", "h4", "h5"].map(str::to_owned);
+        assert_eq!(first_hosts(&hosts[..3]), "h1,h2,h3");
+        assert_eq!(first_hosts(&hosts), "h1,h2,h3,+2");
+    }
 }

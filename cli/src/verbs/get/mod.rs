@@ -1,6 +1,7 @@
 //! `berth get`: lists objects, and with `--watch` prints them again when they change.
 
 mod columns;
+mod filters;
 mod watch;
 
 pub use columns::{
@@ -9,19 +10,27 @@ pub use columns::{
 };
 
 use super::connection::Connection;
+use super::default_endpoint;
 use super::mobility::MIGRATIONS;
 use super::output::{self, Format};
 use anyhow::{Context, Result, bail};
-use berth_cli_base::pages;
+use berth_cli_base::progress;
 use berth_client::view::{CellView, ListView};
-use berth_client::{Client, ClientError, ListQuery};
+use berth_client::{Client, ClientError, ListOptions, ListQuery, Listed};
+use columns::ENDPOINT_NETWORKS;
+use filters::{Filters, natural_key};
 use serde::Serialize;
+use std::cell::Cell;
+
+/// Maximum number of objects in one page of a list.
+const PAGE_MAX: u32 = 1000;
 
 /// List or show objects of the cell.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
     berth get hosts\n  \
     berth get container-vms --label app=web --watch\n  \
+    berth get container-vms --host h1 --state running --limit 20\n  \
     berth get volumes data --output json")]
 pub struct Arguments {
     /// Kind of object.
@@ -29,16 +38,8 @@ pub struct Arguments {
     kind: Kind,
     /// Name, ID or ID prefix of one object [default: list all].
     object: Option<String>,
-    /// List only objects with this label, as `name` or `name=value` (repeatable).
-    #[arg(long = "label", short = 'l', value_name = "LABEL")]
-    labels: Vec<String>,
-    /// List only objects of this endpoint. Applies to container VMs, migrations, placements, rules,
-    /// volumes and images.
-    #[arg(long)]
-    endpoint: Option<String>,
-    /// List only objects in this cluster. Applies to container VMs, hosts, migrations and placements.
-    #[arg(long)]
-    cluster: Option<String>,
+    #[command(flatten)]
+    filters: Filters,
     /// Accept a possibly stale response from any replica, even if the cell has no leader.
     #[arg(long)]
     stale: bool,
@@ -64,6 +65,8 @@ pub enum Kind {
     Networks,
     #[value(alias = "endpoint")]
     Endpoints,
+    #[value(alias = "endpoint-network")]
+    EndpointNetworks,
     #[value(alias = "image")]
     Images,
     #[value(aliases = ["container-vm", "containers", "container", "vms", "vm"])]
@@ -83,8 +86,8 @@ impl Kind {
     /// totals and names of related objects, so the events of those objects count too.
     fn events(self) -> &'static [&'static str] {
         match self {
-            // The cell and volumes emit no events.
-            Kind::Cell | Kind::Volumes => &[],
+            // The cell, volumes and endpoint networks emit no events.
+            Kind::Cell | Kind::Volumes | Kind::EndpointNetworks => &[],
             Kind::Networks => &["host"],
             Kind::Clusters => &["cluster", "host", "container-vm", "placement"],
             Kind::Policies => &["cluster"],
@@ -101,54 +104,65 @@ impl Kind {
 
 pub async fn run(arguments: Arguments) -> Result<()> {
     let is_single_object = arguments.object.is_some() || arguments.kind == Kind::Cell;
-    if is_single_object && (!arguments.labels.is_empty() || arguments.endpoint.is_some()) {
-        bail!("--label and --endpoint filter lists; omit them for a single object");
-    }
-    let has_cluster = matches!(
-        arguments.kind,
-        Kind::ContainerVms | Kind::Hosts | Kind::Migrations | Kind::Placements
-    );
-    if arguments.cluster.is_some() && (is_single_object || !has_cluster) {
-        bail!("--cluster filters lists of container VMs, hosts, migrations and placements");
-    }
+    arguments.filters.check(arguments.kind, is_single_object)?;
     let client = arguments.connection.client()?;
     let client = if arguments.stale { client.reading_stale() } else { client };
     let format = arguments.connection.output;
-    let command = GetCommand { client: &client, format, object: arguments.object };
-    let query = ListQuery {
-        labels: arguments.labels,
-        endpoint: arguments.endpoint,
-        cluster: arguments.cluster,
+    let command = GetCommand {
+        client: &client,
+        format,
+        object: arguments.object,
+        filters: arguments.filters,
         stale: arguments.stale,
-        status: arguments.kind == Kind::Rules,
-        ..ListQuery::default()
+        has_more: Cell::new(false),
     };
-    let render = async || command.fetch_and_render(arguments.kind, &query).await;
+    let report_more = || progress::line("berth: more objects exist; raise --limit or add a filter");
     if !arguments.watch {
-        return output::text(&render().await?);
+        output::text(&command.fetch_and_render(arguments.kind).await?)?;
+        if command.has_more.get() {
+            report_more();
+        }
+        return Ok(());
     }
-    let kinds = arguments.kind.events();
-
+    let render = async || {
+        let had_more = command.has_more.get();
+        let text = command.fetch_and_render(arguments.kind).await;
+        if command.has_more.get() && !had_more {
+            report_more();
+        }
+        text
+    };
     let separator = if format == Format::Yaml { "---\n" } else { "\n" };
-    watch::follow(&client, kinds, separator, render).await
+    watch::follow(&client, arguments.kind.events(), separator, render).await
 }
 
 /// Fetches one object as the JSON that the API returns.
 pub async fn object(client: &Client, kind: Kind, name: &str) -> Result<serde_json::Value> {
-    let command = GetCommand { client, format: Format::Json, object: Some(name.to_owned()) };
-    Ok(serde_json::from_str(&command.fetch_and_render(kind, &ListQuery::default()).await?)?)
+    let command = GetCommand {
+        client,
+        format: Format::Json,
+        object: Some(name.to_owned()),
+        filters: Filters::default(),
+        stale: false,
+        has_more: Cell::new(false),
+    };
+    Ok(serde_json::from_str(&command.fetch_and_render(kind).await?)?)
 }
 
-/// The parameters of one `berth get`: the API client, the output format and, if only one object is
-/// requested, that object's name.
+/// The parameters of one `berth get`.
 struct GetCommand<'a> {
     client: &'a Client,
     format: Format,
+    /// The object's name, if only one object is requested.
     object: Option<String>,
+    filters: Filters,
+    stale: bool,
+    /// Whether `--limit` cut the last list short.
+    has_more: Cell<bool>,
 }
 
 impl GetCommand<'_> {
-    async fn fetch_and_render(&self, kind: Kind, query: &ListQuery) -> Result<String> {
+    async fn fetch_and_render(&self, kind: Kind) -> Result<String> {
         let client = self.client;
         let object = self.object.as_deref();
         match kind {
@@ -158,67 +172,110 @@ impl GetCommand<'_> {
             },
             Kind::Clusters => match object {
                 Some(name) => one(&CLUSTERS, &client.cluster(name).await?, self.format),
-                None => self.list(&CLUSTERS, query, async |q| client.clusters(&q).await).await,
+                None => self.list(&CLUSTERS, kind).await,
             },
             Kind::Policies => match object {
                 Some(name) => one(&POLICIES, &client.policy(name).await?, self.format),
-                None => self.list(&POLICIES, query, async |q| client.policies(&q).await).await,
+                None => self.list(&POLICIES, kind).await,
             },
             Kind::Hosts => match object {
                 Some(name) => one(&HOSTS, &client.host(name).await?, self.format),
-                None => self.list(&HOSTS, query, async |q| client.hosts(&q).await).await,
+                None => self.list(&HOSTS, kind).await,
             },
             Kind::Datastores => match object {
                 Some(name) => one(&DATASTORES, &client.datastore(name).await?, self.format),
-                None => self.list(&DATASTORES, query, async |q| client.datastores(&q).await).await,
+                None => self.list(&DATASTORES, kind).await,
             },
             Kind::Networks => match object {
                 Some(name) => one(&NETWORKS, &client.network(name).await?, self.format),
-                None => self.list(&NETWORKS, query, async |q| client.networks(&q).await).await,
+                None => self.list(&NETWORKS, kind).await,
             },
             Kind::Endpoints => match object {
                 Some(name) => one(&ENDPOINTS, &client.endpoint(name).await?, self.format),
-                None => self.list(&ENDPOINTS, query, async |q| client.endpoints(&q).await).await,
+                None => self.list(&ENDPOINTS, kind).await,
             },
+            Kind::EndpointNetworks => self.endpoint_networks().await,
             Kind::Images => match object {
                 Some(name) => one(&IMAGES, &client.image(name).await?, self.format),
-                None => self.list(&IMAGES, query, async |q| client.images(&q).await).await,
+                None => self.list(&IMAGES, kind).await,
             },
             Kind::ContainerVms => match object {
                 Some(name) => one(&CONTAINER_VMS, &client.container_vm(name).await?, self.format),
-                None => {
-                    self.list(&CONTAINER_VMS, query, async |q| client.container_vms(&q).await).await
-                }
+                None => self.list(&CONTAINER_VMS, kind).await,
             },
             Kind::Migrations => match object {
                 Some(number) => {
                     let number = number.parse().context("expected a migration number")?;
                     one(&MIGRATIONS, &client.migration(number).await?, self.format)
                 }
-                None => self.list(&MIGRATIONS, query, async |q| client.migrations(&q).await).await,
+                None => self.list(&MIGRATIONS, kind).await,
             },
             Kind::Placements => match object {
                 Some(name) => one(&PLACEMENTS, &client.placement(name).await?, self.format),
-                None => self.list(&PLACEMENTS, query, async |q| client.placements(&q).await).await,
+                None => self.list(&PLACEMENTS, kind).await,
             },
             Kind::Rules => match object {
                 Some(name) => one(&RULES, &client.rule(name).await?, self.format),
-                None => self.list(&RULES, query, async |q| client.rules(&q).await).await,
+                None => self.list(&RULES, kind).await,
             },
             Kind::Volumes => match object {
                 Some(name) => one(&VOLUMES, &client.volume(name).await?, self.format),
-                None => self.list(&VOLUMES, query, async |q| client.volumes(&q).await).await,
+                None => self.list(&VOLUMES, kind).await,
             },
         }
     }
 
-    async fn list<T: Serialize>(
+    /// Renders an endpoint's networks, or one network given as `name` or `endpoint/name`.
+    async fn endpoint_networks(&self) -> Result<String> {
+        let (client, object) = (self.client, self.object.as_deref());
+        let qualified = object.and_then(|object| object.split_once('/'));
+        let endpoint = match (qualified, &self.filters.endpoint) {
+            (Some((endpoint, _)), _) => endpoint.to_owned(),
+            (None, Some(endpoint)) => endpoint.clone(),
+            (None, None) => default_endpoint::find(client).await?,
+        };
+        if let Some(name) = qualified.map(|(_, name)| name).or(object) {
+            let network = client.endpoint_network(&endpoint, name).await?;
+            return one(&ENDPOINT_NETWORKS, &network, self.format);
+        }
+        let page = async |query: &ListQuery, options: &ListOptions| {
+            client.endpoint_networks(&endpoint, query, options).await
+        };
+        self.render_pages(&ENDPOINT_NETWORKS, Kind::EndpointNetworks, page).await
+    }
+
+    async fn list<T: Listed + Serialize>(
         &self,
         columns: &Columns<T>,
-        query: &ListQuery,
-        page: impl AsyncFn(ListQuery) -> Result<ListView<T>, ClientError>,
+        kind: Kind,
     ) -> Result<String> {
-        render_list(columns, pages::all_of(query.clone(), page).await?, self.format)
+        let page = async |query: &ListQuery, options: &ListOptions| {
+            self.client.list::<T>(query, options).await
+        };
+        self.render_pages(columns, kind, page).await
+    }
+
+    /// Fetches pages until the list ends or `--limit` is reached, and renders their objects.
+    async fn render_pages<T: Serialize>(
+        &self,
+        columns: &Columns<T>,
+        kind: Kind,
+        page: impl AsyncFn(&ListQuery, &ListOptions) -> Result<ListView<T>, ClientError>,
+    ) -> Result<String> {
+        let (mut query, options) = self.filters.query(kind, self.stale);
+        let mut remaining = self.filters.limit.unwrap_or(u32::MAX);
+        let mut items = Vec::new();
+        loop {
+            query.limit = Some(remaining.min(PAGE_MAX));
+            let list = page(&query, &options).await?;
+            remaining = remaining.saturating_sub(u32::try_from(list.items.len())?);
+            items.extend(list.items);
+            query.page = list.next;
+            if query.page.is_none() || remaining == 0 {
+                self.has_more.set(query.page.is_some());
+                return render_list(columns, items, self.format);
+            }
+        }
     }
 }
 
@@ -238,7 +295,7 @@ fn render_list<T: Serialize>(
     mut items: Vec<T>,
     format: Format,
 ) -> Result<String> {
-    items.sort_by(|a, b| (columns.name)(a).cmp((columns.name)(b)));
+    items.sort_by_cached_key(|item| natural_key((columns.name)(item)));
     match format {
         Format::Table => {
             Ok(output::render_table(columns.header, items.iter().map(columns.row).collect()))

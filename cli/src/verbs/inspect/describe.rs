@@ -6,6 +6,7 @@ use crate::verbs::get::{self, Kind};
 use crate::verbs::output::{self, Format};
 use anyhow::{Result, ensure};
 use berth_cli_base::units;
+use berth_client::view::{ContainerVmOptions, MountKind, MountRequest, NicView};
 use berth_client::{Client, ListQuery};
 use berth_model::notation::escape_line;
 use serde_json::{Value, json};
@@ -36,11 +37,11 @@ pub struct Arguments {
 pub async fn run(Arguments { kind, name, connection }: Arguments) -> Result<()> {
     ensure!(kind != Kind::Cell, "use `berth status` for the cell");
     let client = connection.client()?;
-    let object = get::object(&client, kind, &name).await?;
+    let mut object = get::object(&client, kind, &name).await?;
     // Choose the id whose events are shown. A migration has no events of its own, so use the id of
     // the migrated container VM.
     let id = object["id"].as_str().or(object["container"].as_str());
-    let recent = match id {
+    let recent = match id.filter(|_| kind != Kind::EndpointNetworks) {
         Some(id) => client.newest_events(Some(id), EVENTS_MAX).await?.items,
         None => Vec::new(),
     };
@@ -51,6 +52,9 @@ pub async fn run(Arguments { kind, name, connection }: Arguments) -> Result<()> 
     if connection.output != Format::Table {
         let all = json!({"object": object, "placement": reasons, "events": recent});
         return output::structured(connection.output, &all);
+    }
+    if kind == Kind::ContainerVms {
+        summarize_settings(&mut object)?;
     }
     let mut text = String::new();
     fields(&mut text, &without_revisions(object), 0);
@@ -75,6 +79,39 @@ async fn container_vms(client: &Client, host: &str) -> Result<Vec<String>> {
         .iter()
         .map(|vm| format!("{:10}{}/{}", vm.state.phase(), vm.meta.endpoint, vm.name));
     Ok(lines.chain(page.next.as_ref().map(|_| "and more".to_owned())).collect())
+}
+
+/// Replaces a container VM's full settings with one line each for its mounts, networks, restart
+/// policy and health check. This also omits the environment, which can contain secrets.
+fn summarize_settings(vm: &mut Value) -> Result<()> {
+    let Some(vm) = vm.as_object_mut() else { return Ok(()) };
+    vm.remove("published_ports");
+    if let Some(nics) = vm.remove("nics") {
+        let nics: Vec<NicView> = serde_json::from_value(nics)?;
+        vm.insert("networks".to_owned(), nics.into_iter().map(|nic| nic.network).collect());
+    }
+    let Some(spec) = vm.remove("spec") else { return Ok(()) };
+    let spec: ContainerVmOptions = serde_json::from_value(spec)?;
+    let restart = spec.restart.map(|restart| {
+        let retries = restart.max_retries.map(|count| format!(":{count}")).unwrap_or_default();
+        format!("{}{retries}", units::word(&restart.policy))
+    });
+    let check = spec.health_check.map(|check| match check.disabled {
+        true => "disabled".to_owned(),
+        false => check.command.join(" "),
+    });
+    vm.insert("mounts".to_owned(), spec.mounts.iter().map(format_mount).collect());
+    vm.insert("restart_policy".to_owned(), json!(restart));
+    vm.insert("health_check".to_owned(), json!(check));
+    Ok(())
+}
+
+/// Formats a mount as `berth run --volume` takes it.
+fn format_mount(mount: &MountRequest) -> String {
+    let source = mount.source.as_ref().map(|source| format!("{source}:")).unwrap_or_default();
+    let mode = if mount.read_only { ":ro" } else { "" };
+    let kind = if mount.kind == Some(MountKind::Tmpfs) { " (tmpfs)" } else { "" };
+    format!("{source}{}{mode}{kind}", mount.path)
 }
 
 fn section(title: &str, lines: Vec<String>) -> String {

@@ -1,0 +1,172 @@
+//! `docker ps` and `docker inspect`.
+
+use crate::answer::{self, Answer};
+use crate::call::Call;
+use crate::disk_use;
+use crate::error::DockerError;
+use berth_api_operations::View;
+use berth_api_operations::clock;
+use berth_api_operations::streams::StreamChunk;
+use berth_api_operations::translate::cluster_reason::cluster_reason;
+use berth_api_operations::translate::container::InspectContext;
+use berth_api_operations::translate::container::listing::{self, Listing};
+use berth_api_operations::translate::container::{self, exec, health};
+use berth_api_operations::translate::filter::Filters;
+use berth_api_operations::translate::image;
+use berth_api_operations::translate::network::nic;
+use berth_model::Host;
+use berth_model::network::LinkTarget;
+use berth_model::stream::StreamRequest;
+use berth_model::volume::Mount;
+use berth_model::{ContainerVm, HealthReport, ImageId, VmState};
+use hyper::StatusCode;
+use serde_json::Value;
+
+pub async fn inspect(call: &Call) -> Result<Answer, DockerError> {
+    let view = call.view().await?;
+    let vm = view.container(&call.name)?;
+    let context = inspect_context(&view, vm);
+    let mut body = container::inspect(vm, &context);
+    body["Berth"]["ClusterReason"] = cluster_reason(&view.fleet, vm).into();
+    if call.version.is_before(45) {
+        let networks = &mut body["NetworkSettings"]["Networks"];
+        nic::show_to_older(networks, vm.id, !call.version.is_before(44));
+    }
+    if let Some(health) = health(call, &view, vm).await {
+        body["State"]["Health"] = health::show(&health);
+    }
+    if matches!(vm.state, VmState::Running { .. }) {
+        body["ExecIDs"] = exec::running(vm.id, view.fleet.docker_events_of(view.endpoint));
+    }
+    if let Some(incident) = delta_replaced(&view, vm) {
+        let text = Value::from(format!("incident {incident}"));
+        if !context.hides_placement_labels {
+            body["Config"]["Labels"]["berth.delta-replaced"] = text.clone();
+        }
+        body["Berth"]["DeltaReplaced"] = text;
+    }
+    if call.query.truth("size") {
+        let sizes = disk_use::sizes(call, &view, std::iter::once(vm)).await;
+        disk_use::add_sizes(&mut body, &view, vm, &sizes);
+    }
+    Ok(answer::json(StatusCode::OK, &body))
+}
+
+/// Returns the number of the latest HA incident in which the container got a new, empty delta disk.
+fn delta_replaced(view: &View, vm: &ContainerVm) -> Option<u64> {
+    let mut incidents = view.fleet.incidents().rev();
+    let found = incidents.find(|one| one.casualties.get(&vm.id).is_some_and(|it| it.fresh_delta));
+    found.map(|incident| incident.number)
+}
+
+/// Returns the container's health. The status is stored in the fleet, but recent check results must
+/// be fetched from the container's host.
+async fn health(call: &Call, view: &View, vm: &ContainerVm) -> Option<HealthReport> {
+    let status_only = HealthReport { health: vm.health?, ..HealthReport::default() };
+    let VmState::Running { host, .. } = &vm.state else { return Some(status_only) };
+    let request = StreamRequest::Health { container: vm.id, epoch: vm.epoch };
+    let host = view.fleet.host(*host)?;
+    match call.operations.streams.ask(host, request).await {
+        Ok(Some(StreamChunk::Health(report))) => Some(*report),
+        Ok(_) => Some(status_only),
+        Err(error) => {
+            tracing::debug!(%error, "cannot get health check results from the host");
+            Some(status_only)
+        }
+    }
+}
+
+/// Whether the container's image is the image `filter` or a descendant of that image.
+fn has_ancestor(view: &View, filter: &str, vm: &ContainerVm) -> bool {
+    let Ok(filter) = view.image(filter) else { return false };
+    let parent = |id: &ImageId| view.fleet.image(view.endpoint, *id).and_then(image::parent);
+    std::iter::successors(Some(vm.spec.image), parent).any(|id| id == filter.id)
+}
+
+/// Whether the container mounts a volume named `filter`, or has a mount at the path `filter`.
+fn mounts(view: &View, filter: &str, vm: &ContainerVm) -> bool {
+    let named = view.fleet.volume_named(view.endpoint, filter).map(|volume| volume.id);
+    vm.spec.mounts().any(|mount| match mount {
+        Mount::Own(path) => path == filter,
+        Mount::Volume(mount) => mount.path == filter || Some(mount.volume) == named,
+        Mount::Copy(copy) => copy.path == filter || copy.source == filter,
+        Mount::Device(_) => false,
+    })
+}
+
+pub async fn list(call: &Call) -> Result<Answer, DockerError> {
+    let limit = match call.query.number::<i64>("limit")? {
+        // Docker Engine treats -1 and 0 as no limit.
+        None | Some(..=0) => None,
+        Some(limit) => Some(usize::try_from(limit).unwrap_or(usize::MAX)),
+    };
+    let listing = Listing {
+        all: call.query.truth("all"),
+        limit,
+        filters: Filters::parse(call.query.text("filters"), listing::FILTERS)?,
+    }
+    .checked()?;
+    let view = call.view().await?;
+    let networks = view.networks();
+    let is_on = |filter: &str, vm: &ContainerVm| {
+        let mut attached = networks.iter().filter(|network| network.has(vm));
+        attached.any(|network| network.name == filter || network.id.to_string().starts_with(filter))
+    };
+    let selected = listing.select(
+        view.containers(),
+        |name| view.container(name).ok(),
+        |filter, vm| has_ancestor(&view, filter, vm),
+        |filter, vm| mounts(&view, filter, vm),
+        is_on,
+    );
+    let now = clock::now();
+    match selected {
+        Ok(selected) => {
+            let sizes = if call.query.truth("size") {
+                disk_use::sizes(call, &view, selected.iter().copied()).await
+            } else {
+                disk_use::Sizes::new()
+            };
+            let lines = selected.iter().map(|vm| {
+                let mut line = listing::summary(vm, &inspect_context(&view, vm), now);
+                disk_use::add_sizes(&mut line, &view, vm, &sizes);
+                line
+            });
+            Ok(answer::json(StatusCode::OK, &Value::Array(lines.collect())))
+        }
+        Err(invalid) => Err(invalid.into()),
+    }
+}
+
+/// Collects the related objects that inspect and list show with a container VM.
+pub fn inspect_context<'a>(view: &'a View, vm: &ContainerVm) -> InspectContext<'a> {
+    let host: Option<&Host> = vm
+        .state
+        .charged()
+        .map(|(host, _)| host)
+        .or(vm.last_host)
+        .and_then(|id| view.fleet.host(id));
+    let datastore = vm.datastore.and_then(|id| view.fleet.datastore(id));
+    let volumes = vm.spec.all_volumes().filter_map(|id| view.fleet.volume(id));
+    let nics = vm.spec.network.attachments().map_or(&[][..], |attached| attached.nics.as_slice());
+    let linked = nics.iter().flat_map(|nic| &nic.links);
+    let linked = linked.filter_map(|(_, linked)| match linked {
+        LinkTarget::Container(id) => view.fleet.container(*id),
+        LinkTarget::Named(_) => None,
+    });
+    InspectContext {
+        host,
+        cluster: view.fleet.cluster_of(vm).map(|cluster| cluster.name.as_str()),
+        datastore: datastore.map(|datastore| datastore.name.as_str()),
+        image: view.fleet.image(view.endpoint, vm.spec.image),
+        volumes: volumes
+            .map(|found| (found, crate::volumes::show::mountpoint(&view.fleet, found)))
+            .collect(),
+        networks: nics.iter().filter_map(|nic| view.fleet.network(nic.network)).collect(),
+        linked: linked.map(|vm| (vm.id, vm.name.as_str())).collect(),
+        hides_placement_labels: view
+            .fleet
+            .endpoint(view.endpoint)
+            .is_some_and(|endpoint| !endpoint.shows_placement_labels()),
+    }
+}

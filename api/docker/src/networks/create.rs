@@ -1,0 +1,30 @@
+//! `docker network create`.
+
+use super::BODY_MAX;
+use crate::answer::Answer;
+use crate::call::{Call, created};
+use crate::error::DockerError;
+use berth_api_operations::networks;
+use berth_api_operations::translate::fields;
+use berth_api_operations::translate::network::NetworkRequest;
+
+use serde_json::{Map, Value, json};
+
+pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
+    let body = call.body(BODY_MAX).await?;
+    let body: Map<String, Value> = serde_json::from_slice(&body)
+        .map_err(|error| DockerError::bad(format!("invalid JSON: {error}")))?;
+    let request = NetworkRequest::read(fields::check_network_create(Value::Object(body))?)?;
+    let new = networks::plan(&call, request)?;
+    let unknown: Vec<&String> = new.labels.keys().filter(|it| it.starts_with("berth.")).collect();
+    let warning = if unknown.is_empty() {
+        String::new()
+    } else {
+        format!(
+            "labels {unknown:?} have no effect on a network; berth's settings are options (--opt)"
+        )
+    };
+    let id = new.id.to_string();
+    networks::create(&call, &call.view().await?, new).await?;
+    Ok(created(id.clone(), &json!({"Id": id, "Warning": warning})))
+}

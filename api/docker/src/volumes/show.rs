@@ -1,0 +1,75 @@
+//! Volumes as `docker volume` shows them.
+
+use berth_api_operations::translate::time;
+use berth_api_operations::translate::volume::DRIVER;
+use berth_model::{Bytes, HostState, Volume, VolumeId, VolumePlace};
+use berth_scheduler::Fleet;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+
+/// Renders a volume. Create, list and inspect all use this form, because clients compare their
+/// responses.
+pub fn summary(fleet: &Fleet, volume: &Volume) -> Value {
+    // Like Docker Engine, render an empty map as `null`.
+    let map_or_null = |pairs: &BTreeMap<String, String>| match pairs.is_empty() {
+        true => Value::Null,
+        false => json!(pairs),
+    };
+    json!({
+        "Name": volume.name,
+        "Driver": DRIVER,
+        "Mountpoint": mountpoint(fleet, volume),
+        "CreatedAt": time::show(volume.meta.created_at),
+        "Labels": map_or_null(&volume.meta.labels),
+        "Scope": "global",
+        "Options": map_or_null(&volume.options),
+    })
+}
+
+/// Returns the volume's location for Docker's `Mountpoint` field. The value is not a path in the
+/// client's file system.
+pub fn mountpoint(fleet: &Fleet, volume: &Volume) -> String {
+    match &volume.place {
+        VolumePlace::Disk { datastore, folder } => {
+            let datastore = fleet.datastore(*datastore).map_or("", |found| found.name.as_str());
+            format!("{datastore}:volumes/{folder}/{}", volume.id)
+        }
+        VolumePlace::Nfs { export, directory } => {
+            format!("{}:{}/{directory}", export.server, export.path.trim_end_matches('/'))
+        }
+    }
+}
+
+/// Returns the berth-specific `Status` field of a volume. The status lists in `hosts` the connected
+/// hosts that reach the volume's datastore; without such a host, no container that mounts the disk
+/// can start.
+///
+/// Only `docker volume inspect` includes this status, as with a driver's status in Docker Engine,
+/// because some clients cannot parse a volume list that contains it.
+pub fn status(fleet: &Fleet, volume: &Volume) -> Value {
+    let datastore = volume.datastore().and_then(|id| fleet.datastore(id));
+    let hosts = datastore.iter().flat_map(|found| found.hosts.iter());
+    let hosts = hosts.filter_map(|id| fleet.host(*id));
+    let connected = hosts.filter(|host| matches!(host.state, HostState::Connected { .. }));
+    let users = || fleet.volume_users(volume.id);
+    // `holder` is the container that has the disk attached. An NFS volume has none, because many
+    // containers can mount it at once.
+    let holder =
+        fleet.direct_users(volume.id).find(|vm| datastore.is_some() && vm.state.holds_volumes());
+    json!({
+        "store": volume.store,
+        "capacity": volume.size.0,
+        "datastore": datastore.map(|found| &found.name),
+        "hosts": connected.map(|host| &host.facts.name).collect::<Vec<_>>(),
+        "state": volume.state.name(),
+        "shared": volume.is_shared(),
+        "holder": holder.map(|vm| &vm.name),
+        "users": users().map(|vm| &vm.name).collect::<Vec<_>>(),
+    })
+}
+
+/// Renders a volume's `UsageData`. Docker uses -1 for an unknown size.
+pub fn usage(fleet: &Fleet, volume: &Volume, sizes: &BTreeMap<VolumeId, Bytes>) -> Value {
+    let size = sizes.get(&volume.id).map_or(json!(-1), |size| json!(size.0));
+    json!({"Size": size, "RefCount": fleet.volume_users(volume.id).count()})
+}

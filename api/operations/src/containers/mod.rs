@@ -1,0 +1,17 @@
+//! Operations on containers.
+
+pub mod archive;
+pub mod change;
+pub mod compression;
+pub mod create;
+pub mod download;
+pub mod exec;
+pub mod follow_migration;
+pub mod guest_operations;
+pub mod guest_replies;
+pub mod input;
+pub mod logs;
+mod offline_copy;
+pub mod output;
+pub mod reservation;
+pub mod run;

@@ -1,0 +1,188 @@
+//! Volume schedules. The leader periodically starts the jobs that are due.
+//!
+//! Guarantees: a job is delayed by at most one check interval, or by work in progress on its
+//! volume. Among several schedules, the longest-waiting schedule goes first. A schedule whose job
+//! is refused does not block the others. A job that no host could run is not started, because it
+//! would only block access to the volume.
+//!
+//! Does not: catch up on missed intervals, or prune old snapshots and backups. Each job prunes its
+//! own series.
+
+use super::volume_jobs::is_possible;
+use super::{Controllers, is_leader, submit_own};
+use crate::clock;
+use crate::listener::stopped;
+use berth_model::command::CommandBody;
+use berth_model::volume::series;
+use berth_model::{JobState, Timestamp, Volume, VolumeId, VolumeSchedule, VolumeState, VolumeWork};
+use berth_scheduler::{Consistency, Fleet, SubmitError};
+use chrono::DateTime;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The interval between checks for scheduled jobs that are due.
+const PERIOD: Duration = Duration::from_secs(30);
+const MINUTE_MS: u64 = 60_000;
+/// The retry delay of a scheduled volume job, counted from the start of the failed job or from the
+/// rejection of the command to start it.
+const AFTER_FAILURE_MS: u64 = 15 * MINUTE_MS;
+
+/// When this replica last tried to start each schedule's job on each volume.
+type LastAttempts = BTreeMap<(VolumeId, String), Timestamp>;
+
+/// Periodically starts the scheduled volume jobs that are due, until the controllers are stopped.
+pub(super) async fn run(controllers: Arc<Controllers>) {
+    let mut attempts = LastAttempts::new();
+    loop {
+        tokio::select! {
+            () = stopped(controllers.stop.clone()) => return,
+            () = tokio::time::sleep(PERIOD) => {}
+        }
+        if is_leader(&controllers) {
+            start_due(&controllers, &mut attempts).await;
+        } else {
+            controllers.metrics.volumes_overdue.set(0);
+        }
+    }
+}
+
+/// Returns the name for a scheduled snapshot or backup, such as `nightly-20261217T084123Z`.
+pub fn name_at(series: &str, now: Timestamp) -> String {
+    let time = i64::try_from(now.0).ok().and_then(DateTime::from_timestamp_millis);
+    format!("{series}-{}", time.unwrap_or_default().format("%Y%m%dT%H%M%SZ"))
+}
+
+async fn start_due(controllers: &Controllers, attempts: &mut LastAttempts) {
+    let reading = match controllers.scheduler.read(Consistency::Linearizable).await {
+        Ok(reading) => reading,
+        Err(error) => {
+            tracing::debug!(%error, "volume schedules are waiting for a leader");
+            return;
+        }
+    };
+    let (fleet, now) = (&reading.fleet, clock::now());
+    controllers.metrics.volumes_overdue.set(i64::try_from(overdue(fleet, now)).unwrap_or(i64::MAX));
+    attempts.retain(|(id, name), _| {
+        let volume = fleet.volume(*id);
+        volume.is_some_and(|volume| fleet.volume_schedule(volume.endpoint(), name).is_some())
+    });
+    for ((id, schedule), work) in due(fleet, attempts, now) {
+        let name = work.name();
+        let start = CommandBody::StartVolumeJob { id, work: Box::new(work) };
+        match submit_own(controllers, start).await {
+            Ok(()) => {}
+            Err(SubmitError::Rejected(refusal)) => {
+                tracing::warn!(%refusal, volume = %id, schedule, "scheduled {name} was refused");
+            }
+            // An error other than a rejection affects the whole cell, so starting the remaining
+            // jobs would fail too.
+            Err(error) => {
+                tracing::debug!(%error, "volume schedules are waiting for the cell to accept \
+                     commands");
+                return;
+            }
+        }
+        attempts.insert((id, schedule), now);
+    }
+}
+
+/// Returns the jobs that are due, each with its volume and the name of its schedule.
+fn due(
+    fleet: &Fleet,
+    attempts: &LastAttempts,
+    now: Timestamp,
+) -> Vec<((VolumeId, String), VolumeWork)> {
+    let mut due: BTreeMap<VolumeId, (Timestamp, &str, VolumeWork)> = BTreeMap::new();
+    if fleet.roll_call().is_some() {
+        return Vec::new();
+    }
+    for (volume, name, schedule) in scheduled(fleet) {
+        let attempt_at = next_attempt(volume, name, schedule, attempts);
+        let waits_longer = due.get(&volume.id).is_none_or(|(other, _, _)| attempt_at < *other);
+        if attempt_at <= now
+            && volume.work().is_none()
+            && !failed_recently(volume, now)
+            && waits_longer
+        {
+            let work = work(schedule, name_at(name, now));
+            if is_possible(fleet, volume, &work) {
+                due.insert(volume.id, (attempt_at, name, work));
+            }
+        }
+    }
+    due.into_iter().map(|(id, (_, name, work))| ((id, name.to_owned()), work)).collect()
+}
+
+/// Returns the earliest time to start a schedule's job on `volume`. An unsuccessful attempt
+/// postpones the job by [`AFTER_FAILURE_MS`], so the volume's other schedules run first.
+fn next_attempt(
+    volume: &Volume,
+    name: &str,
+    schedule: &VolumeSchedule,
+    attempts: &LastAttempts,
+) -> Timestamp {
+    let since = due_since(volume, name, schedule);
+    match attempts.get(&(volume.id, name.to_owned())) {
+        Some(attempts) if since <= *attempts => {
+            Timestamp(attempts.0.saturating_add(AFTER_FAILURE_MS))
+        }
+        Some(_) | None => since,
+    }
+}
+
+/// Counts the volumes whose scheduled job is late by more than the schedule's interval.
+fn overdue(fleet: &Fleet, now: Timestamp) -> usize {
+    let late = scheduled(fleet).filter(|(volume, name, schedule)| {
+        let late_ms = now.0.saturating_sub(due_since(volume, name, schedule).0);
+        late_ms > every_ms(schedule)
+    });
+    late.map(|(volume, _, _)| volume.id).collect::<BTreeSet<VolumeId>>().len()
+}
+
+/// Yields every ready volume that has a disk, paired with each schedule that selects the volume.
+fn scheduled(fleet: &Fleet) -> impl Iterator<Item = (&Volume, &str, &VolumeSchedule)> {
+    fleet.volume_schedules().flat_map(move |(endpoint, name, schedule)| {
+        let volumes = fleet.volumes_of(endpoint).filter(move |volume| {
+            volume.state == VolumeState::Ready
+                && volume.datastore().is_some()
+                && schedule.selector.matches(&volume.meta.labels)
+        });
+        volumes.map(move |volume| (volume, name, schedule))
+    })
+}
+
+/// Returns the time at which the schedule's next job becomes due. The first job is due when the
+/// volume is created.
+fn due_since(volume: &Volume, name: &str, schedule: &VolumeSchedule) -> Timestamp {
+    let newest = match &schedule.store {
+        Some(store) => volume.backups.get(&format!("{store}/{name}")).copied(),
+        None => {
+            let own = volume.snapshots.iter().filter(|one| series(&one.name) == Some(name));
+            own.map(|snapshot| snapshot.taken_at).max()
+        }
+    };
+    newest.map_or(volume.meta.created_at, |at| Timestamp(at.0.saturating_add(every_ms(schedule))))
+}
+
+fn every_ms(schedule: &VolumeSchedule) -> u64 {
+    u64::from(schedule.every_minutes) * MINUTE_MS
+}
+
+fn failed_recently(volume: &Volume, now: Timestamp) -> bool {
+    volume.job.as_ref().is_some_and(|job| {
+        matches!(job.state, JobState::Failed { .. })
+            && now.0 < job.since.0.saturating_add(AFTER_FAILURE_MS)
+    })
+}
+
+fn work(schedule: &VolumeSchedule, name: String) -> VolumeWork {
+    let keep = schedule.keep;
+    match &schedule.store {
+        Some(store) => VolumeWork::BackUp { store: store.clone(), name, keep },
+        None => VolumeWork::Snapshot { name, keep },
+    }
+}
+
+#[cfg(test)]
+mod tests;

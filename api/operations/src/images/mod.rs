@@ -1,0 +1,140 @@
+//! Operations on images.
+//!
+//! ```text
+//!  load, pull, import, commit ──► a node does the work ──► RecordImage
+//!  tag, remove, prune ──────────► commands
+//! ```
+//!
+//! `controllers::image_gc` has a node delete the images that no endpoint uses.
+//!
+//! Guarantees: an endpoint sees only its own images, although their data is shared. An image is
+//! recorded only after a node has reported it complete.
+
+pub mod load;
+pub mod pull;
+pub mod remove;
+pub mod save;
+
+use crate::controllers::{host_matching, is_in_service};
+use crate::{Context, OperationError, View};
+use berth_model::command::{CommandBody, NewImage};
+use berth_model::stream::LoadedImage;
+use berth_model::{
+    DatastoreId, DockerAction, DockerEventBody, DockerEventSubject, EndpointId, Host, ImageId,
+};
+use berth_scheduler::Fleet;
+use std::collections::BTreeMap;
+
+/// Returns a connected host that reaches all `datastores`. The choice is deterministic for a given
+/// `purpose` and set of hosts, so operations on the same object run on the same host.
+pub fn host_on<'a>(
+    fleet: &'a Fleet,
+    datastores: &[DatastoreId],
+    purpose: &str,
+) -> Result<&'a Host, OperationError> {
+    let reaches = |host: &Host| datastores.iter().all(|id| host.facts.datastores.contains_key(id));
+    host_matching(fleet, purpose, reaches).ok_or_else(|| {
+        OperationError::unavailable(
+            "no connected host can access the image store; check that a node \
+             is running",
+        )
+    })
+}
+
+/// Returns the datastore for an endpoint's new images: the configured image store, or else the
+/// datastore that the most connected hosts reach and do not report as slow.
+pub fn image_store(view: &View) -> Result<DatastoreId, OperationError> {
+    let fleet: &Fleet = &view.fleet;
+    let store = fleet.endpoint(view.endpoint).and_then(|endpoint| endpoint.image_store);
+    let reach = |id: DatastoreId| {
+        let hosts = fleet.datastore(id).into_iter().flat_map(|found| found.hosts.iter());
+        let hosts = hosts.filter_map(|id| fleet.host(*id));
+        let is_own = |host: &&Host| fleet.allows_cluster(view.endpoint, host.cluster);
+        hosts
+            .filter(is_own)
+            .filter(|host| is_in_service(host) && fleet.makes_disks(host, id))
+            .count()
+    };
+    let most = || fleet.datastores().max_by_key(|d| (reach(d.id), std::cmp::Reverse(d.id)));
+    store.or_else(|| most().map(|datastore| datastore.id)).ok_or_else(|| {
+        OperationError::unavailable(
+            "no host has connected a datastore yet, so images cannot be \
+             stored",
+        )
+    })
+}
+
+/// Returns a datastore that holds the image and that a connected host reaches.
+pub fn datastore_of(
+    fleet: &Fleet,
+    image: &berth_model::Image,
+) -> Result<DatastoreId, OperationError> {
+    let reached = |id: &&DatastoreId| {
+        fleet.hosts().any(|host| is_in_service(host) && host.facts.datastores.contains_key(*id))
+    };
+    image.datastores.iter().find(reached).copied().ok_or_else(|| {
+        OperationError::unavailable(format!(
+            "no connected host can access image {}",
+            image.id.short()
+        ))
+    })
+}
+
+/// The caller and endpoint of an image request, kept while a node works on the image so that the
+/// result can be recorded in the fleet.
+pub struct Committer {
+    pub context: Context,
+    pub endpoint: EndpointId,
+}
+
+impl Committer {
+    pub fn new(context: &Context, endpoint: EndpointId) -> Committer {
+        Committer { context: context.clone(), endpoint }
+    }
+
+    pub async fn submit(&self, body: CommandBody) -> Result<(), OperationError> {
+        self.context.submit(self.endpoint, body).await?;
+        Ok(())
+    }
+
+    /// Publishes a Docker event about an image. `id` is the image ID, or the image reference if the
+    /// action concerns a reference.
+    pub async fn publish_event(&self, id: String, name: String, action: DockerAction) {
+        let subject = DockerEventSubject::Image { id, name, labels: BTreeMap::new() };
+        self.context
+            .operations
+            .event_publisher
+            .publish_and_wait(
+                &self.context.caller,
+                self.endpoint,
+                DockerEventBody { subject, deed: action },
+            )
+            .await;
+    }
+
+    pub async fn record(
+        &self,
+        datastore: DatastoreId,
+        loaded: LoadedImage,
+    ) -> Result<(), OperationError> {
+        let LoadedImage { id, references, config, document, size, layers } = loaded;
+        let new = NewImage { id, references, config, document, size, layers, datastore };
+        self.submit(CommandBody::RecordImage(Box::new(new))).await
+    }
+}
+
+/// Formats an image ID as Docker does, with the `sha256:` prefix.
+pub fn format_id(id: ImageId) -> String {
+    format!("sha256:{id}")
+}
+
+/// Fails unless `registry` is in `allowed`. An empty list allows every registry.
+pub fn check_allowed(allowed: &[String], registry: &str) -> Result<(), OperationError> {
+    if allowed.is_empty() || allowed.iter().any(|one| one == registry) {
+        return Ok(());
+    }
+    Err(OperationError::forbidden(format!(
+        "registry {registry} is not allowed on this endpoint; allowed registries: {}",
+        allowed.join(", ")
+    )))
+}

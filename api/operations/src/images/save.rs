@@ -1,0 +1,123 @@
+//! Saves images: one archive of any number of images, from a node that can access all of them. If
+//! no node can, the images are first copied to one datastore.
+
+use super::{Committer, datastore_of, format_id};
+use crate::containers::download::{Chunks, send_archive};
+use crate::controllers::host_matching;
+use crate::translate::container::removal::name_of;
+use crate::translate::image::platform;
+use crate::translate::image::reference::{self, Reference};
+use crate::{Context, OperationError, View};
+use berth_model::stream::{SavedImage, StreamRequest};
+use berth_model::{DatastoreId, DockerAction, EndpointId, Host, Image, ImageId};
+use berth_scheduler::Fleet;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Returns an archive of the images `names`, which must match `platforms`.
+pub async fn save(
+    context: &Context,
+    names: &[String],
+    platforms: &[String],
+) -> Result<Chunks, OperationError> {
+    let view = context.view().await?;
+    let mut selected: BTreeMap<ImageId, (&Image, BTreeSet<String>)> = BTreeMap::new();
+    // Image IDs in the order in which the client named them.
+    let mut order = Vec::new();
+    for name in names {
+        for (image, tags) in resolve_name(&view, name)? {
+            platform::check_stored(platforms, name)?;
+            if !selected.contains_key(&image.id) {
+                order.push(image.id);
+            }
+            selected.entry(image.id).or_insert((image, BTreeSet::new())).1.extend(tags);
+        }
+    }
+    let purpose = names.join(" ");
+    let (fleet, endpoint) = (&view.fleet, view.endpoint);
+    let (host, datastores) = match host_reaching_all(fleet, endpoint, &order, &purpose) {
+        Some((host, datastores)) => (host.clone(), datastores),
+        None => {
+            let images: Vec<&Image> = selected.values().map(|(image, _)| *image).collect();
+            copy_to_one_datastore(context, fleet, &images).await?;
+            let fleet = context.view().await?.fleet;
+            let found = host_reaching_all(&fleet, endpoint, &order, &purpose);
+            let found = found.map(|(host, datastores)| (host.clone(), datastores));
+            found.ok_or_else(|| {
+                OperationError::unavailable(
+                    "no connected host can access all of these images; save them one by one",
+                )
+            })?
+        }
+    };
+    let saved = order.iter().zip(datastores).filter_map(|(id, datastore)| {
+        let tags = selected.get(id)?.1.iter().cloned().collect();
+        Some(SavedImage { id: *id, datastore, tags })
+    });
+    let images: Vec<SavedImage> = saved.collect();
+    let ids: Vec<String> = order.iter().map(|id| format_id(*id)).collect();
+    let stream =
+        context.operations.streams.open(&host, StreamRequest::SaveImages { images }).await?;
+    let committer = Committer::new(context, view.endpoint);
+    for id in ids {
+        committer.publish_event(id.clone(), id, DockerAction::Saved).await;
+    }
+    Ok(send_archive(stream))
+}
+
+/// Returns a host that can reach all `images`, and the datastore on which that host finds each
+/// image.
+fn host_reaching_all<'a>(
+    fleet: &'a Fleet,
+    endpoint: EndpointId,
+    images: &[ImageId],
+    purpose: &str,
+) -> Option<(&'a Host, Vec<DatastoreId>)> {
+    let on = |host: &Host| -> Option<Vec<DatastoreId>> {
+        let found = |id: &ImageId| {
+            let mut datastores = fleet.image(endpoint, *id)?.datastores.iter();
+            datastores.find(|id| host.facts.datastores.contains_key(*id)).copied()
+        };
+        images.iter().map(found).collect()
+    };
+    let host = host_matching(fleet, purpose, |host| on(host).is_some())?;
+    Some((host, on(host)?))
+}
+
+/// Copies the images to the datastore that holds the largest image.
+async fn copy_to_one_datastore(
+    context: &Context,
+    fleet: &Fleet,
+    images: &[&Image],
+) -> Result<(), OperationError> {
+    let Some(largest) = images.iter().max_by_key(|image| image.size) else { return Ok(()) };
+    let to = datastore_of(fleet, largest)?;
+    for image in images {
+        context.image_prefetcher().before_start(fleet, image, to).await;
+    }
+    Ok(())
+}
+
+/// Resolves a name to images and their tags. A name without a tag matches all tags of that
+/// repository.
+fn resolve_name<'a>(
+    view: &'a View,
+    name: &str,
+) -> Result<Vec<(&'a Image, Vec<String>)>, OperationError> {
+    let last = name.rsplit('/').next().unwrap_or_default();
+    if let Reference::Tag(full) = reference::parse(name)? {
+        if last.contains(':') {
+            return Ok(vec![(view.image(name)?, vec![full])]);
+        }
+        let bare = name_of(&full);
+        let of_name = |image: &'a Image| {
+            let tags = image.tags().filter(|tag| name_of(tag) == bare);
+            let tags: Vec<String> = tags.cloned().collect();
+            (!tags.is_empty()).then_some((image, tags))
+        };
+        let found: Vec<_> = view.fleet.images_of(view.endpoint).filter_map(of_name).collect();
+        if !found.is_empty() {
+            return Ok(found);
+        }
+    }
+    Ok(vec![(view.image(name)?, Vec::new())])
+}

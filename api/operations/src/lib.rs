@@ -1,0 +1,47 @@
+//! The operations on containers, images, volumes, networks and files that both APIs use. This
+//! crate knows no HTTP.
+//!
+//! An API authenticates a request ([`access`]), makes a [`Context`] for it, takes a [`View`] of the
+//! caller's endpoint, and calls an operation. The operation commits commands, waits for their
+//! [`outcome`], and opens [`streams`] to nodes. It fails with an [`OperationError`].
+//!
+//! | module | job |
+//! |---|---|
+//! | [`containers`], [`images`], [`volumes`], [`networks`], [`files`], [`builder`] | the operations |
+//! | [`translate`] | Docker's notation for settings, which a container stores for `docker inspect` |
+//! | [`audit`] | the audit log |
+//! | [`controllers`] | the leader's background loops |
+//! | [`image_prefetch`] | copies images to the datastores that need them |
+//! | [`relocation`] | moves containers that never started to a cluster with room |
+//! | [`listener`] | the listening socket of an API, and where it requires TLS |
+//!
+//! Guarantees: the fleet changes only through [`berth_scheduler::Scheduler::submit`]. An operation
+//! finds only the objects of its view's endpoint.
+
+pub mod access;
+pub mod audit;
+pub mod builder;
+pub mod clock;
+pub mod containers;
+mod context;
+pub mod controllers;
+mod error;
+pub mod event_publisher;
+pub mod files;
+pub mod image_prefetch;
+pub mod images;
+pub mod lease;
+pub mod listener;
+pub mod networks;
+pub mod outcome;
+pub mod relocation;
+mod shared;
+pub mod streams;
+pub mod translate;
+mod view;
+pub mod volumes;
+
+pub use context::{Context, Operations, RetryKey};
+pub use error::{Cause, ErrorKind, OperationError};
+pub use shared::SharedState;
+pub use view::{Target, View};

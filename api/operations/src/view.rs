@@ -1,0 +1,162 @@
+//! Resolves the names in requests. Containers and networks are found by id, name or id prefix, and
+//! images by reference or id.
+
+use crate::OperationError;
+use crate::streams::StreamError;
+use berth_model::EndpointId;
+use berth_model::stream::StreamRefusal;
+use berth_scheduler::Fleet;
+use std::sync::Arc;
+
+use crate::translate::image::reference::{self, Reference};
+use crate::translate::network::{self, Listed};
+use berth_model::{ContainerVm, Host, Image, VmState};
+use berth_scheduler_core::fleet::Prefixed;
+
+/// A snapshot of the fleet, and the endpoint that a request is for.
+#[derive(Clone)]
+pub struct View {
+    pub fleet: Arc<Fleet>,
+    pub endpoint: EndpointId,
+    pub shows_builder: bool,
+}
+
+/// The container that an operation is for.
+#[derive(Clone, Copy)]
+pub struct Target<'a> {
+    pub view: &'a View,
+    pub vm: &'a ContainerVm,
+    /// The name or id that the client used, for error messages.
+    pub name: &'a str,
+}
+
+impl<'a> Target<'a> {
+    /// Returns the container's host, or an error if the container is not running.
+    pub fn running_on(self) -> Result<&'a Host, OperationError> {
+        let Target { view, vm, name } = self;
+        if vm.is_restarting() {
+            return Err(OperationError::conflict(format!(
+                "Container {} is restarting, wait until the container is running",
+                vm.id
+            )));
+        }
+        let VmState::Running { host, .. } = vm.state else {
+            return Err(OperationError::not_running(name));
+        };
+        let unknown = || OperationError::internal("the container's host is unknown");
+        view.fleet.host(host).ok_or_else(unknown)
+    }
+
+    /// Converts the error of a stream to the container's host. A node refuses the stream if the
+    /// container has stopped since [`Self::running_on`].
+    pub fn stream_error(self, error: StreamError) -> OperationError {
+        use StreamRefusal::{NotHere, OtherEpoch};
+        match matches!(error, StreamError::Refused(NotHere(_) | OtherEpoch(_))) {
+            true => OperationError::not_running(self.name),
+            false => error.into(),
+        }
+    }
+}
+
+impl View {
+    pub fn target<'a>(&'a self, name: &'a str) -> Result<Target<'a>, OperationError> {
+        Ok(Target { view: self, vm: self.container(name)?, name })
+    }
+
+    /// Resolves a container as Docker Engine does: by full ID, then by name with or without a
+    /// leading slash, then by ID prefix.
+    pub fn container(&self, name: &str) -> Result<&ContainerVm, OperationError> {
+        let vm = self.container_vm(name)?;
+        if self.shows(vm) { Ok(vm) } else { Err(OperationError::no_such_container(name)) }
+    }
+
+    pub fn containers(&self) -> impl Iterator<Item = &ContainerVm> {
+        self.fleet.containers_of(self.endpoint).filter(|vm| self.shows(vm))
+    }
+
+    /// Whether the container VM is visible to this request. Clients can operate on neither file
+    /// servers nor the builder.
+    pub fn shows(&self, vm: &ContainerVm) -> bool {
+        // The fleet lists the containers of all endpoints for `system`.
+        vm.endpoint() == self.endpoint
+            && !vm.spec.is_file_server()
+            && (self.shows_builder || !vm.is_builder())
+    }
+
+    fn container_vm(&self, name: &str) -> Result<&ContainerVm, OperationError> {
+        if let Ok(id) = name.parse()
+            && let Some(vm) = self.fleet.container(id)
+            && vm.endpoint() == self.endpoint
+            && !matches!(vm.state, VmState::Removing { .. })
+        {
+            return Ok(vm);
+        }
+        let bare = name.strip_prefix('/').unwrap_or(name);
+        if let Some(vm) = self.fleet.container_named(self.endpoint, bare) {
+            return Ok(vm);
+        }
+        match self.fleet.container_by_prefix(self.endpoint, bare) {
+            Prefixed::One(vm) => Ok(vm),
+            Prefixed::None => Err(OperationError::no_such_container(name)),
+            Prefixed::Many => {
+                Err(OperationError::bad(format!("multiple IDs found with provided prefix: {name}")))
+            }
+        }
+    }
+
+    pub fn image(&self, name: &str) -> Result<&Image, OperationError> {
+        let reference = reference::parse(name)?;
+        let missing = |display_name: &str| {
+            OperationError::not_found(format!("No such image: {display_name}"))
+        };
+        let digits = match &reference {
+            Reference::Tag(tag) => {
+                if let Some(image) = self.fleet.image_by_reference(self.endpoint, tag) {
+                    return Ok(image);
+                }
+                if !reference::is_id_prefix(name) {
+                    return Err(missing(tag));
+                }
+                name
+            }
+            Reference::Id(digits) => digits,
+            Reference::Digest(digest_reference) => {
+                let found = self.fleet.image_by_reference(self.endpoint, digest_reference);
+                return found.ok_or_else(|| missing(digest_reference));
+            }
+        };
+        match self.fleet.image_by_prefix(self.endpoint, digits) {
+            Prefixed::One(image) => Ok(image),
+            Prefixed::None => Err(match reference {
+                Reference::Tag(tag) => missing(&tag),
+                Reference::Id(_) | Reference::Digest(_) => missing(name),
+            }),
+            Prefixed::Many => {
+                Err(OperationError::bad(format!("multiple IDs found with provided prefix: {name}")))
+            }
+        }
+    }
+
+    pub fn networks(&self) -> Vec<Listed<'_>> {
+        let stored = self.fleet.networks_of(self.endpoint);
+        network::all(self.endpoint, stored, self.fleet.knows_networks())
+    }
+
+    pub fn network(&self, name_or_id: &str) -> Result<Listed<'_>, OperationError> {
+        let all = self.networks();
+        let named = all.iter().find(|network| network.id.to_string() == name_or_id);
+        if let Some(found) = named.or_else(|| all.iter().find(|network| network.name == name_or_id))
+        {
+            return Ok(*found);
+        }
+        let starts =
+            |it: &&Listed<'_>| !name_or_id.is_empty() && it.id.to_string().starts_with(name_or_id);
+        match all.iter().filter(starts).collect::<Vec<_>>()[..] {
+            [found] => Ok(*found),
+            [] => Err(OperationError::no_such_network(name_or_id)),
+            [..] => Err(OperationError::bad(format!(
+                "network {name_or_id} is ambiguous: several ids start with it"
+            ))),
+        }
+    }
+}

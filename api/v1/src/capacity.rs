@@ -1,0 +1,80 @@
+//! Counts how many more identical placement requests would fit, both now and after any one host
+//! fails.
+
+use super::call::Call;
+use super::errors::{Problem, ProblemKind};
+use super::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
+use super::page::revision;
+use super::request::reading;
+use super::what_if::run_query;
+use super::{lookup, resolve, show};
+use actix_web::HttpResponse;
+use berth_api_operations::access::RequiredAccess;
+use berth_model::Access;
+use berth_model::view::{AfterLossView, CapacityRequest, CapacityView, ClusterCapacityView};
+use berth_scheduler::WhatIfQuery;
+use berth_scheduler_core::whatif::WhatIfResult as Found;
+use std::sync::Arc;
+
+const COUNT_MAX_DEFAULT: u64 = 100_000;
+
+pub const OPERATIONS: &[Operation] = &[Operation {
+    verb: HttpMethod::Post,
+    path: "/v1/capacity",
+    id: "askCapacity",
+    needs: RequiredAccess::Cell(Access::Viewer),
+    tag: "capacity",
+    summary: "Count how many more identical requests fit, now and after any one host fails.",
+    parameters: &[],
+    body: Some(Body {
+        schema: schema_of::<CapacityRequest>,
+        required: true,
+        example: r#"{"request": {"demand": {"cpu_millis": 500, "memory_bytes": 268435456}},
+                     "most": 1000}"#,
+    }),
+    answers: &[ResponseSpec {
+        status: 200,
+        summary: "The counts.",
+        content: &[Content::Json(schema_of::<CapacityView>)],
+        etag: false,
+    }],
+    problems: &[ProblemKind::NotFound, ProblemKind::Contradiction],
+    links: &[],
+    handler: handler!(ask),
+}];
+
+async fn ask(call: Call) -> Result<HttpResponse, Problem> {
+    let body: CapacityRequest = call.body()?;
+    let reading = reading(&call).await?;
+    let fleet = &reading.fleet;
+    let endpoint = lookup::owner(fleet, body.endpoint.as_deref())?;
+    let placement = Arc::new(resolve::placement(fleet, endpoint, body.request)?);
+    let most = body.most.unwrap_or(COUNT_MAX_DEFAULT);
+    let query = WhatIfQuery::Capacity { endpoint, wish: placement, most };
+    let Found::Capacity(found) = run_query(&call, query).await? else {
+        return Err(Problem::new(
+            ProblemKind::Internal,
+            "the scheduler returned the wrong kind of result",
+        ));
+    };
+    let clusters = found.clusters.iter().map(|(cluster, now)| ClusterCapacityView {
+        cluster: show::cluster_name(fleet, *cluster),
+        now: *now,
+    });
+    let after_loss = found.after_loss.map(|loss| AfterLossView {
+        host: show::host_name(fleet, loss.host),
+        fit: loss.fit,
+        homeless: loss.homeless,
+        tried: loss.tried,
+        exact: loss.exact,
+    });
+    let view = CapacityView {
+        cell: show::cell_name(fleet),
+        revision: revision(fleet, found.revision_index),
+        most,
+        now: found.now,
+        clusters: clusters.collect(),
+        after_loss,
+    };
+    Ok(HttpResponse::Ok().json(view))
+}

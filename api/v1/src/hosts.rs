@@ -1,0 +1,237 @@
+//! Host operations: get, list, maintenance, forget, and stop waiting for a lost host after a
+//! restore.
+
+use super::call::Call;
+use super::clusters::gone;
+use super::errors::{Problem, ProblemKind};
+use super::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
+use super::page::{Page, revision};
+use super::parameter::{BY_NAME, CHANGE, LIST, Parameter, ParameterType, READ, fields, named};
+use super::request::{WriteRequest, condition, newest, read_response, reading, write_response};
+use super::{lookup, show};
+use actix_web::HttpResponse;
+use actix_web::http::StatusCode;
+use berth_api_operations::access::RequiredAccess;
+use berth_model::command::CommandBody;
+use berth_model::event::Subject;
+use berth_model::view::{HostPatch, HostView, ListView, bounds};
+use berth_model::{Access, EndpointId, Host, HostState};
+
+const NAME: Parameter = Parameter::path("host", bounds::NAME, "Name or id of a host.", "host-1");
+/// The host path parameter, with an unresponsive host as its OpenAPI example so that the example
+/// `DELETE` succeeds.
+const SILENT: Parameter = Parameter::path("host", bounds::NAME, "Name or id of a host.", "lost");
+
+const CONDITIONS: &[&str] = &[
+    "connected",
+    "maintenance",
+    "suspect",
+    "agent-down",
+    "partitioned",
+    "isolated",
+    "dead",
+    "unheard",
+    "datastore-lost",
+];
+
+const ONE: ResponseSpec = ResponseSpec {
+    status: 200,
+    summary: "The host.",
+    content: &[Content::Json(schema_of::<HostView>)],
+    etag: true,
+};
+
+pub const OPERATIONS: &[Operation] = &[
+    Operation {
+        verb: HttpMethod::Get,
+        path: "/v1/hosts",
+        id: "listHosts",
+        needs: RequiredAccess::Cell(Access::Viewer),
+        tag: "hosts",
+        summary: "List hosts.",
+        parameters: &[
+            LIST,
+            BY_NAME,
+            &[
+                named("cluster", "Filter by cluster.", "main"),
+                named("datastore", "Filter by a datastore that it reaches.", "shared"),
+                Parameter::query(
+                    "state",
+                    ParameterType::Word(&["connected", "silent"]),
+                    "Filter by state.",
+                ),
+                Parameter::query(
+                    "condition",
+                    ParameterType::Word(CONDITIONS),
+                    "Filter by condition.",
+                ),
+                Parameter::query(
+                    "maintenance",
+                    ParameterType::Truth,
+                    "Filter by maintenance mode.",
+                ),
+                fields(schema_of::<HostView>),
+            ],
+        ],
+        body: None,
+        answers: &[ResponseSpec {
+            status: 200,
+            summary: "A page of hosts.",
+            content: &[Content::Json(schema_of::<ListView<HostView>>)],
+            etag: true,
+        }],
+        problems: &[ProblemKind::NotFound],
+        links: &[],
+        handler: handler!(list),
+    },
+    Operation {
+        verb: HttpMethod::Get,
+        path: "/v1/hosts/{host}",
+        id: "getHost",
+        needs: RequiredAccess::Cell(Access::Viewer),
+        tag: "hosts",
+        summary: "Get a host with its capacity and allocations.",
+        parameters: &[&[NAME, fields(schema_of::<HostView>)], READ],
+        body: None,
+        answers: &[ONE],
+        problems: &[],
+        links: &[],
+        handler: handler!(get),
+    },
+    Operation {
+        verb: HttpMethod::Patch,
+        path: "/v1/hosts/{host}",
+        id: "patchHost",
+        needs: RequiredAccess::Cell(Access::Operator),
+        tag: "hosts",
+        summary: "Start or end host maintenance, which blocks new placements.",
+        parameters: &[&[NAME], CHANGE],
+        body: Some(Body {
+            schema: schema_of::<HostPatch>,
+            required: true,
+            example: r#"{"maintenance": false}"#,
+        }),
+        answers: &[ONE],
+        problems: &[ProblemKind::Conflict],
+        links: &[],
+        handler: handler!(patch),
+    },
+    Operation {
+        verb: HttpMethod::Delete,
+        path: "/v1/hosts/{host}",
+        id: "deleteHost",
+        needs: RequiredAccess::Cell(Access::Admin),
+        tag: "hosts",
+        summary: "Forget an unresponsive host that has no allocations.",
+        parameters: &[&[SILENT], CHANGE],
+        body: None,
+        answers: &[ResponseSpec {
+            status: 204,
+            summary: "The object was \
+            removed.",
+            content: &[],
+            etag: false,
+        }],
+        problems: &[ProblemKind::InUse, ProblemKind::Conflict, ProblemKind::Contradiction],
+        links: &[],
+        handler: handler!(delete),
+    },
+    Operation {
+        verb: HttpMethod::Post,
+        path: "/v1/hosts/{host}/give-up",
+        id: "giveUpHost",
+        needs: RequiredAccess::Cell(Access::Operator),
+        tag: "hosts",
+        summary: "Stop waiting for a lost host in the roll call of a restored cell.",
+        parameters: &[&[NAME], CHANGE],
+        body: None,
+        answers: &[ONE],
+        problems: &[ProblemKind::Conflict],
+        links: &[],
+        handler: handler!(give_up),
+    },
+];
+
+async fn list(call: Call) -> Result<HttpResponse, Problem> {
+    let reading = reading(&call).await?;
+    let fleet = &reading.fleet;
+    let cluster = call.text("cluster").map(|name| lookup::cluster(fleet, name)).transpose()?;
+    let cluster = cluster.map(|cluster| cluster.id);
+    let datastore =
+        call.text("datastore").map(|name| lookup::datastore(fleet, name)).transpose()?;
+    let datastore = datastore.map(|datastore| datastore.id);
+    let (state, maintenance) = (call.text("state"), call.text("maintenance"));
+    let matches = |host: &&Host| {
+        let host_state = match host.state {
+            HostState::Connected { .. } => "connected",
+            HostState::Silent { .. } => "silent",
+        };
+        cluster.is_none_or(|cluster| cluster == host.cluster)
+            && datastore.is_none_or(|id| host.facts.datastores.contains_key(&id))
+            && state.is_none_or(|state| state == host_state)
+            && call.text("condition").is_none_or(|word| word == show::condition(fleet, host).0)
+            && maintenance.is_none_or(|_| call.flag("maintenance") == host.maintenance)
+    };
+    let list = Page::read(&call, fleet)?.of_named(
+        fleet,
+        fleet.hosts().filter(matches),
+        |host| host.id.to_string(),
+        |host| &host.facts.name,
+        |host| &host.facts.labels,
+        |host| show::host(fleet, host),
+    );
+    Ok(read_response(&call, &reading, &list.revision.0, &list))
+}
+
+async fn get(call: Call) -> Result<HttpResponse, Problem> {
+    let reading = reading(&call).await?;
+    let fleet = &reading.fleet;
+    let view = show::host(fleet, lookup::host(fleet, call.path("host"))?);
+    // Use the whole fleet's revision as the ETag, because the response includes the host's
+    // allocated resources, which change with every placement on the host.
+    Ok(read_response(&call, &reading, &revision(fleet, fleet.index()).0, &view))
+}
+
+async fn patch(call: Call) -> Result<HttpResponse, Problem> {
+    let write = WriteRequest::read(&call);
+    let body: HostPatch = call.body()?;
+    let reading = reading(&call).await?;
+    let host = lookup::host(&reading.fleet, call.path("host"))?;
+    let id = host.id;
+    let condition = condition(&call, &reading.fleet, Subject::Host(id), host.meta.modified)?;
+    let set = CommandBody::SetMaintenance { host: id, maintenance: body.maintenance };
+    let api = &call.api;
+    write.submit_if(api, EndpointId::SYSTEM, "set maintenance", condition, set).await?;
+    let fleet = newest(api);
+    let host = fleet.host(id).ok_or_else(|| gone("host"))?;
+    let etag = revision(&fleet, host.meta.modified);
+    Ok(write_response(StatusCode::OK, &etag.0, &show::host(&fleet, host)))
+}
+
+async fn delete(call: Call) -> Result<HttpResponse, Problem> {
+    let write = WriteRequest::read(&call);
+    let reading = reading(&call).await?;
+    let found = lookup::host(&reading.fleet, call.path("host"));
+    let Some(host) = write.unless_already_removed(&reading.fleet, "remove host", found)? else {
+        return Ok(HttpResponse::NoContent().finish());
+    };
+    let id = host.id;
+    let condition = condition(&call, &reading.fleet, Subject::Host(id), host.meta.modified)?;
+    let remove = CommandBody::RemoveHost { host: id };
+    write.submit_if(&call.api, EndpointId::SYSTEM, "remove host", condition, remove).await?;
+    Ok(HttpResponse::NoContent().finish())
+}
+
+async fn give_up(call: Call) -> Result<HttpResponse, Problem> {
+    let write = WriteRequest::read(&call);
+    let reading = reading(&call).await?;
+    let host = lookup::host(&reading.fleet, call.path("host"))?;
+    let id = host.id;
+    let condition = condition(&call, &reading.fleet, Subject::Host(id), host.meta.modified)?;
+    let give_up = CommandBody::GiveUpHost { host: id };
+    write.submit_if(&call.api, EndpointId::SYSTEM, "give up host", condition, give_up).await?;
+    let fleet = newest(&call.api);
+    let host = fleet.host(id).ok_or_else(|| gone("host"))?;
+    let etag = revision(&fleet, host.meta.modified);
+    Ok(write_response(StatusCode::OK, &etag.0, &show::host(&fleet, host)))
+}

@@ -1,0 +1,129 @@
+//! The drain of a whole cluster. The handlers do not wait for it to finish.
+
+use crate::call::Call;
+use crate::clusters::gone;
+use crate::errors::{Problem, ProblemKind};
+use crate::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
+use crate::parameter::{Parameter, WRITE};
+use crate::request::{WriteRequest, newest, reading};
+use crate::{lookup, show};
+use actix_web::HttpResponse;
+use berth_api_operations::access::RequiredAccess;
+use berth_model::view::{ClusterDrainRequest, ClusterDrainView, bounds};
+use berth_model::{Access, ClusterId, CommandBody, ContainerVm, EndpointId, VmState};
+use berth_scheduler_core::fleet::Fleet;
+use std::sync::Arc;
+
+/// The cluster path parameter. The cluster in its OpenAPI example is safe to drain, because no
+/// other example uses that cluster.
+const NAME: Parameter =
+    Parameter::path("cluster", bounds::NAME, "Name or id of a cluster.", "spare");
+
+const GET: Operation = Operation {
+    verb: HttpMethod::Get,
+    path: "/v1/clusters/{cluster}/drain",
+    id: "getClusterDrain",
+    needs: RequiredAccess::Cell(Access::Viewer),
+    tag: "clusters",
+    summary: "List the container VMs left in a cluster, and why they remain.",
+    parameters: &[&[NAME]],
+    body: None,
+    answers: &[ResponseSpec {
+        status: 200,
+        summary: "The remaining container VMs, each with its destination or the reason it stays.",
+        content: &[Content::Json(schema_of::<ClusterDrainView>)],
+        etag: false,
+    }],
+    problems: &[ProblemKind::Conflict],
+    links: &[],
+    handler: handler!(get),
+};
+
+pub const OPERATIONS: &[Operation] = &[
+    GET,
+    Operation {
+        verb: HttpMethod::Post,
+        id: "drainCluster",
+        needs: RequiredAccess::Cell(Access::Operator),
+        summary: "Put all hosts of a cluster into maintenance, and migrate its container VMs to other \
+                  clusters.",
+        parameters: &[&[NAME], WRITE],
+        body: Some(Body {
+            schema: schema_of::<ClusterDrainRequest>,
+            required: false,
+            example: "{}",
+        }),
+        problems: &[ProblemKind::Conflict, ProblemKind::Contradiction, ProblemKind::LowSpace],
+        handler: handler!(drain),
+        ..GET
+    },
+    Operation {
+        verb: HttpMethod::Post,
+        path: "/v1/clusters/{cluster}/undrain",
+        id: "undrainCluster",
+        needs: RequiredAccess::Cell(Access::Operator),
+        summary: "End the drain of a cluster, and return its hosts to service.",
+        parameters: &[&[NAME], WRITE],
+        handler: handler!(undrain),
+        ..GET
+    },
+];
+
+async fn get(call: Call) -> Result<HttpResponse, Problem> {
+    let fleet = reading(&call).await?.fleet;
+    let cluster = lookup::cluster(&fleet, call.path("cluster"))?.id;
+    let _permit = call.api.query_permit().await?;
+    left(&call, fleet, cluster).await
+}
+
+async fn drain(call: Call) -> Result<HttpResponse, Problem> {
+    let body: ClusterDrainRequest = call.body_or_default()?;
+    change(&call, |fleet, cluster| {
+        let to = body.to_cluster.map(|name| lookup::cluster(fleet, &name)).transpose()?;
+        Ok(CommandBody::DrainCluster {
+            cluster,
+            to: to.map(|to| to.id),
+            move_pinned: body.move_pinned,
+        })
+    })
+    .await
+}
+
+async fn undrain(call: Call) -> Result<HttpResponse, Problem> {
+    change(&call, |_, cluster| Ok(CommandBody::UndrainCluster { cluster })).await
+}
+
+async fn change(
+    call: &Call,
+    command: impl FnOnce(&Fleet, ClusterId) -> Result<CommandBody, Problem>,
+) -> Result<HttpResponse, Problem> {
+    let (write, fleet) = (WriteRequest::read(call), reading(call).await?.fleet);
+    let cluster = lookup::cluster(&fleet, call.path("cluster"))?.id;
+    let command = command(&fleet, cluster)?;
+    // Acquire the permit for computing the drain's status before submitting the drain command,
+    // because a client that is refused a permit assumes that its request changed nothing.
+    let _permit = call.api.query_permit().await?;
+    write.submit(&call.api, EndpointId::SYSTEM, "drain cluster", command).await?;
+    left(call, newest(&call.api), cluster).await
+}
+
+async fn left(call: &Call, fleet: Arc<Fleet>, id: ClusterId) -> Result<HttpResponse, Problem> {
+    let cluster = fleet.cluster(id).ok_or_else(|| gone("cluster"))?;
+    let mut left = Vec::new();
+    for host in fleet.hosts_of(id).filter(|host| fleet.load_of_host(host).placed > 0) {
+        let status = call.api.scheduler.drain_status(fleet.clone(), host.id).await?;
+        left.extend(status.into_iter().flat_map(|it| show::host_drain(&fleet, host.id, &it).left));
+    }
+    let is_bound = |vm: &&ContainerVm| {
+        matches!(vm.state, VmState::Created | VmState::Exited { .. } | VmState::Waiting { .. })
+            && !fleet.is_relocatable(vm)
+            && vm.datastore.is_some_and(|delta| fleet.clusters_at(delta).eq([id]))
+    };
+    Ok(HttpResponse::Ok().json(ClusterDrainView {
+        cell: show::cell_name(&fleet),
+        cluster: cluster.name.clone(),
+        draining: cluster.drain.is_some(),
+        left,
+        stopped: u32::try_from(fleet.containers().filter(is_bound).count()).unwrap_or(u32::MAX),
+    }))
+}

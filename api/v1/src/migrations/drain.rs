@@ -1,0 +1,122 @@
+//! Host drains, for maintenance or before a power-off.
+//!
+//! The handlers neither wait for a drain nor end it. A drain ends when the host leaves maintenance.
+
+use crate::call::Call;
+use crate::clusters::gone;
+use crate::errors::{Problem, ProblemKind};
+use crate::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
+use crate::parameter::{CONSISTENCY, Parameter, WRITE};
+use crate::request::{WriteRequest, newest, reading, with_freshness};
+use crate::{lookup, show};
+use actix_web::HttpResponse;
+use berth_api_operations::access::RequiredAccess;
+use berth_model::command::CommandBody;
+use berth_model::view::{HostDrainView, ShutdownRequest, bounds};
+use berth_model::{Access, EndpointId, HostId};
+use berth_scheduler::Fleet;
+use std::sync::Arc;
+
+/// The host path parameter. The host in its OpenAPI example is safe to drain, because no other
+/// example uses that host.
+const NAME: Parameter = Parameter::path("host", bounds::NAME, "Name or id of a host.", "idle");
+
+const REMAINING: ResponseSpec = ResponseSpec {
+    status: 200,
+    summary: "The remaining objects, each with its destination or the reason it stays.",
+    content: &[Content::Json(schema_of::<HostDrainView>)],
+    etag: false,
+};
+
+pub const OPERATIONS: &[Operation] = &[
+    Operation {
+        verb: HttpMethod::Get,
+        path: "/v1/hosts/{host}/drain",
+        id: "getHostDrain",
+        needs: RequiredAccess::Cell(Access::Viewer),
+        tag: "hosts",
+        summary: "List the container VMs left on a host, and why they remain.",
+        parameters: &[&[NAME, CONSISTENCY]],
+        body: None,
+        answers: &[REMAINING],
+        problems: &[ProblemKind::Conflict],
+        links: &[],
+        handler: handler!(get),
+    },
+    Operation {
+        verb: HttpMethod::Post,
+        path: "/v1/hosts/{host}/drain",
+        id: "drainHost",
+        needs: RequiredAccess::Cell(Access::Operator),
+        tag: "hosts",
+        summary: "Put a host into maintenance and migrate its container VMs until maintenance \
+                  ends.",
+        parameters: &[&[NAME], WRITE],
+        body: None,
+        answers: &[REMAINING],
+        problems: &[ProblemKind::Conflict, ProblemKind::LowSpace],
+        links: &[],
+        handler: handler!(drain),
+    },
+    Operation {
+        verb: HttpMethod::Post,
+        path: "/v1/hosts/{host}/shutdown",
+        id: "shutDownHost",
+        needs: RequiredAccess::Cell(Access::Operator),
+        tag: "hosts",
+        summary: "Prepare a host for power-off using a shutdown policy. It stays in maintenance \
+                  until it returns.",
+        parameters: &[&[NAME], WRITE],
+        body: Some(Body {
+            schema: schema_of::<ShutdownRequest>,
+            required: false,
+            example: r#"{"reboot": true}"#,
+        }),
+        answers: &[REMAINING],
+        problems: &[ProblemKind::Conflict, ProblemKind::Contradiction, ProblemKind::LowSpace],
+        links: &[],
+        handler: handler!(shut_down),
+    },
+];
+
+async fn get(call: Call) -> Result<HttpResponse, Problem> {
+    let reading = reading(&call).await?;
+    let host = lookup::host(&reading.fleet, call.path("host"))?.id;
+    let _permit = call.api.query_permit().await?;
+    Ok(with_freshness(drain_status_response(&call, reading.fleet.clone(), host).await?, &reading))
+}
+
+async fn drain(call: Call) -> Result<HttpResponse, Problem> {
+    begin(&call, |host| CommandBody::DrainHost { host }).await
+}
+
+async fn shut_down(call: Call) -> Result<HttpResponse, Problem> {
+    let ShutdownRequest { reboot, policy } = call.body_or_default()?;
+    begin(&call, |host| CommandBody::ShutDownHost { host, reboot, policy }).await
+}
+
+async fn begin(
+    call: &Call,
+    command: impl FnOnce(HostId) -> CommandBody,
+) -> Result<HttpResponse, Problem> {
+    let write = WriteRequest::read(call);
+    let host = lookup::host(&reading(call).await?.fleet, call.path("host"))?.id;
+    // Acquire the permit for computing the drain's status before submitting the drain command,
+    // because a client that is refused a permit assumes that its request changed nothing.
+    let _permit = call.api.query_permit().await?;
+    write.submit(&call.api, EndpointId::SYSTEM, "empty host", command(host)).await?;
+    drain_status_response(call, newest(&call.api), host).await
+}
+
+async fn drain_status_response(
+    call: &Call,
+    fleet: Arc<Fleet>,
+    host: HostId,
+) -> Result<HttpResponse, Problem> {
+    let status = call.api.scheduler.drain_status(fleet.clone(), host).await?;
+    Ok(HttpResponse::Ok().json(show::host_drain(
+        &fleet,
+        host,
+        &status.ok_or_else(|| gone("host"))?,
+    )))
+}

@@ -1,0 +1,96 @@
+//! The stored objects that become unreachable when a drained host or cluster is powered off.
+
+use crate::call::Call;
+use crate::errors::{Problem, ProblemKind};
+use crate::lookup;
+use crate::operation::{Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
+use crate::parameter::Parameter;
+use crate::request::reading;
+use actix_web::HttpResponse;
+use berth_api_operations::access::RequiredAccess;
+use berth_model::view::{StrandedItemView, StrandedView, bounds};
+use berth_model::{Access, Datastore, DatastoreId, EndpointId, VmState, VolumeState};
+use berth_scheduler::Fleet;
+use std::collections::BTreeSet;
+
+const OF_HOST: Operation = Operation {
+    verb: HttpMethod::Get,
+    path: "/v1/hosts/{host}/stranded",
+    id: "listStrandedOnHost",
+    needs: RequiredAccess::Cell(Access::Viewer),
+    tag: "hosts",
+    summary: "List the volumes, stopped containers and images that only this host can reach.",
+    parameters: &[&[Parameter::path("host", bounds::NAME, "Name or id of a host.", "idle")]],
+    body: None,
+    answers: &[ResponseSpec {
+        status: 200,
+        summary: "The objects that a drain leaves behind.",
+        content: &[Content::Json(schema_of::<StrandedView>)],
+        etag: false,
+    }],
+    problems: &[ProblemKind::Conflict],
+    links: &[],
+    handler: handler!(of_host),
+};
+
+pub const OPERATIONS: &[Operation] = &[
+    OF_HOST,
+    Operation {
+        path: "/v1/clusters/{cluster}/stranded",
+        id: "listStrandedInCluster",
+        tag: "clusters",
+        summary: "List the volumes, stopped containers and images that only this cluster can reach.",
+        parameters: &[&[Parameter::path(
+            "cluster",
+            bounds::NAME,
+            "Name or id of a cluster.",
+            "spare",
+        )]],
+        handler: handler!(of_cluster),
+        ..OF_HOST
+    },
+];
+
+async fn of_host(call: Call) -> Result<HttpResponse, Problem> {
+    let fleet = reading(&call).await?.fleet;
+    let id = lookup::host(&fleet, call.path("host"))?.id;
+    let _permit = call.api.query_permit().await?;
+    Ok(HttpResponse::Ok().json(stranded(&fleet, |store| store.hosts.iter().eq([&id]))))
+}
+
+async fn of_cluster(call: Call) -> Result<HttpResponse, Problem> {
+    let fleet = reading(&call).await?.fleet;
+    let id = lookup::cluster(&fleet, call.path("cluster"))?.id;
+    let _permit = call.api.query_permit().await?;
+    Ok(HttpResponse::Ok().json(stranded(&fleet, |store| fleet.clusters_at(store.id).eq([id]))))
+}
+
+fn stranded(fleet: &Fleet, is_private: impl Fn(&Datastore) -> bool) -> StrandedView {
+    let private: BTreeSet<DatastoreId> =
+        fleet.datastores().filter(|store| is_private(store)).map(|store| store.id).collect();
+    let mut view = StrandedView::default();
+    let mut add = |kind: &str, name: &str, owner: EndpointId, store: Option<DatastoreId>| {
+        let store = store.filter(|id| private.contains(id)).and_then(|id| fleet.datastore(id));
+        let Some(store) = store else { return };
+        let mut item = StrandedItemView::default();
+        (item.kind, item.name, item.datastore) = (kind.into(), name.into(), store.name.clone());
+        item.endpoint = fleet.endpoint(owner).map(|it| it.name.clone()).unwrap_or_default();
+        view.items.push(item);
+    };
+    for volume in fleet.volumes().filter(|volume| volume.state != VolumeState::Removing) {
+        add("volume", &volume.name, volume.endpoint(), volume.datastore());
+    }
+    for vm in fleet.containers().filter(|vm| !fleet.is_relocatable(vm) && !vm.is_system_vm()) {
+        if matches!(vm.state, VmState::Created | VmState::Exited { .. } | VmState::Waiting { .. }) {
+            add("container-vm", &vm.name, vm.endpoint(), vm.datastore);
+        }
+    }
+    for image in fleet.images_of(EndpointId::SYSTEM) {
+        if image.datastores.is_subset(&private) {
+            let name =
+                image.references.iter().next().cloned().unwrap_or_else(|| image.id.to_string());
+            add("image", &name, image.meta.endpoint, image.datastores.first().copied());
+        }
+    }
+    view
+}

@@ -1,0 +1,205 @@
+//! Finds the problems that the overview lists as needing an operator's or tenant's attention.
+
+use crate::show;
+use berth_model::availability::{Finding, Incident};
+use berth_model::view::{AttentionView, ClusterSummaryView, ReplicasView};
+use berth_model::{ContainerVm, EndpointId, Rule, VmState};
+use berth_scheduler::Fleet;
+use berth_scheduler_core::fleet::Downtime;
+use std::sync::Arc;
+
+const ITEMS_PER_KIND_MAX: usize = 10;
+/// Fraction of an endpoint's quota at which the overview warns that the quota is nearly used up.
+const QUOTA_WARNING_RATIO: f64 = 0.9;
+
+/// Returns the cell's problems for the overview, with at most `ITEMS_PER_KIND_MAX` per category,
+/// and the number of problems omitted. `replicas` is `None` while the cell has no leader.
+pub fn of_cell(
+    fleet: &Fleet,
+    replicas: Option<&ReplicasView>,
+    clusters: &[ClusterSummaryView],
+) -> (Vec<AttentionView>, u64) {
+    let datastore_errors = fleet.datastore_problems();
+    let datastores = fleet.datastores().filter_map(|datastore| {
+        let alarm = fleet.datastore_alarm(datastore, &datastore_errors)?;
+        Some(item(fleet.locks_of(datastore).are_broken(), "datastore", &datastore.name, alarm))
+    });
+    limited([
+        cell(fleet, replicas),
+        clusters.iter().filter_map(|summary| cluster(fleet, summary)).collect(),
+        hosts(fleet),
+        datastores.collect(),
+        down_vms(fleet, EndpointId::SYSTEM),
+        violated_rules(fleet, EndpointId::SYSTEM),
+        fleet.endpoints().filter_map(|endpoint| quota(fleet, endpoint.id)).collect(),
+    ])
+}
+
+pub fn of_tenant(fleet: &Fleet, tenant: EndpointId) -> (Vec<AttentionView>, u64) {
+    limited([
+        down_vms(fleet, tenant),
+        violated_rules(fleet, tenant),
+        quota(fleet, tenant).into_iter().collect(),
+    ])
+}
+
+fn limited<const N: usize>(kinds: [Vec<AttentionView>; N]) -> (Vec<AttentionView>, u64) {
+    let (mut listed, mut omitted) = (Vec::new(), 0);
+    for mut items in kinds {
+        items.sort_by_key(|item| !item.critical);
+        omitted += items.len().saturating_sub(ITEMS_PER_KIND_MAX) as u64;
+        listed.extend(items.into_iter().take(ITEMS_PER_KIND_MAX));
+    }
+    listed.sort_by_key(|item| !item.critical);
+    (listed, omitted)
+}
+
+fn item(critical: bool, kind: &str, name: &str, summary: impl Into<String>) -> AttentionView {
+    AttentionView {
+        critical,
+        kind: kind.to_owned(),
+        name: name.to_owned(),
+        summary: summary.into(),
+    }
+}
+
+fn cell(fleet: &Fleet, replicas: Option<&ReplicasView>) -> Vec<AttentionView> {
+    let (name, mut found) = (show::cell_name(fleet), Vec::new());
+    let mut report = |critical, summary: String| found.push(item(critical, "cell", &name, summary));
+    match replicas.filter(|group| group.leader.is_some()) {
+        None => report(
+            true,
+            "there is no leader: nothing can start or fail over, and this view may be outdated"
+                .to_owned(),
+        ),
+        Some(group) => {
+            for down in group.items.iter().filter(|member| member.running == Some(false)) {
+                report(false, format!("scheduler {} is unreachable", down.id));
+            }
+        }
+    }
+    if let Some(call) = fleet.roll_call() {
+        report(
+            true,
+            format!("the restored cell is waiting for hosts: {} left", call.awaited.len()),
+        );
+    }
+    found
+}
+
+fn cluster(fleet: &Fleet, summary: &ClusterSummaryView) -> Option<AttentionView> {
+    let id = fleet.cluster_named(&summary.name)?.id;
+    let is_short =
+        summary.headroom.as_ref().is_some_and(|left| left.cpu_millis < 0 || left.memory_bytes < 0);
+    let (critical, text) = if fleet.is_braked(id) {
+        (true, "the brake has suspended failover; see `berth ha release-brake`")
+    } else if !fleet.availability_policy(id).armed {
+        (false, "failover is disarmed; see `berth ha arm`")
+    } else if is_short {
+        (false, "no failover capacity: its load would not fit after a host failure")
+    } else {
+        return None;
+    };
+    Some(item(critical, "cluster", &summary.name, text))
+}
+
+fn hosts(fleet: &Fleet) -> Vec<AttentionView> {
+    let report = |incident: &Incident| {
+        let (critical, state) = match incident.finding {
+            Finding::Suspect => (false, "unresponsive"),
+            Finding::AgentDown => (false, "its node is down, and its VMs keep running"),
+            Finding::Partitioned => (false, "cut off from the leader, and its VMs keep running"),
+            Finding::Isolated => (true, "isolated from the network"),
+            Finding::Dead => (true, "dead"),
+            Finding::Unheard => (true, "unresponsive, and its leases are unreadable"),
+            Finding::DatastoreLost => (true, "has lost a datastore"),
+        };
+        item(
+            critical,
+            "host",
+            &incident.host_name,
+            format!("{state} (incident {})", incident.number),
+        )
+    };
+    let is_expected =
+        |it: &&Incident| fleet.host(it.host).is_some_and(|host| show::is_drained(fleet, host));
+    fleet
+        .silences()
+        .chain(fleet.datastore_losses())
+        .filter(|it| !is_expected(it))
+        .map(report)
+        .collect()
+}
+
+/// Lists the container VMs that are down. Omits VMs whose host is only suspected of having failed.
+fn down_vms(fleet: &Fleet, owner: EndpointId) -> Vec<AttentionView> {
+    let report = |(vm, reason): (&ContainerVm, Downtime)| {
+        let (critical, summary) = describe_downtime(fleet, vm, reason)?;
+        let name = format!("{}/{}", show::endpoint_name(fleet, vm.endpoint()), vm.name);
+        Some(item(critical, "container-vm", &name, summary))
+    };
+    fleet.down_vms(owner).into_iter().filter_map(report).collect()
+}
+
+/// Returns whether a container VM's downtime is a critical problem, and a one-line summary for the
+/// overview.
+fn describe_downtime(fleet: &Fleet, vm: &ContainerVm, reason: Downtime) -> Option<(bool, String)> {
+    if let VmState::Pending { refused: Some(why) } | VmState::Waiting { refused: Some(why), .. } =
+        &vm.state
+    {
+        return Some((reason == Downtime::Recovering, format!("not placed: {why}")));
+    }
+    let exit = if let VmState::Exited { exit, .. } = &vm.state { Some(exit) } else { None };
+    let incident = || fleet.incident_of(vm.state.charged()?.0);
+    Some(match reason {
+        Downtime::Lost => {
+            let incident = incident()?;
+            let why = show::why_down(fleet, incident, vm);
+            (true, format!("down, because host {} is dead: {why}", incident.host_name))
+        }
+        Downtime::Unknown => {
+            let incident = incident().filter(|it| it.finding != Finding::Suspect)?;
+            let why = show::why_down(fleet, incident, vm);
+            (
+                true,
+                format!("may be down, because host {} is unreachable: {why}", incident.host_name),
+            )
+        }
+        Downtime::Recovering => {
+            let (incident, _) = fleet.casualty(vm.id)?;
+            let why = show::why_down(fleet, incident, vm);
+            (false, format!("failing over from host {}: {why}", incident.host_name))
+        }
+        Downtime::Failed => (
+            true,
+            format!("down, because its restart after a host failure failed: {}", exit?.error),
+        ),
+        Downtime::Restarting => {
+            let (count, code) = (vm.restarts.count, exit?.code);
+            (false, format!("keeps exiting: {count} restarts, last exit code {code}"))
+        }
+        Downtime::Unplaced => return None,
+    })
+}
+
+fn violated_rules(fleet: &Fleet, owner: EndpointId) -> Vec<AttentionView> {
+    let report = |(rule, members): (&Arc<Rule>, usize)| {
+        let name = format!("{}/{}", show::endpoint_name(fleet, rule.meta.endpoint), rule.name);
+        let kind = rule.spec.kind.name();
+        let placements = if members == 1 { "placement violates" } else { "placements violate" };
+        item(false, "rule", &name, format!("{members} {placements} this required `{kind}` rule"))
+    };
+    fleet.violated_rules(owner).into_iter().map(report).collect()
+}
+
+fn quota(fleet: &Fleet, id: EndpointId) -> Option<AttentionView> {
+    let shares = show::quotas(fleet, id).into_iter().filter_map(|(resource, used, limit)| {
+        let share = used / limit.filter(|limit| *limit > 0.0)?;
+        let resource = resource.replace("_cores", "").replace("image_bytes", "image size");
+        let resource = resource.replace("_bytes", "").replace("_vms", " VMs");
+        (share >= QUOTA_WARNING_RATIO).then(|| format!("{resource} {:.0}%", share * 100.0))
+    });
+    let shares: Vec<String> = shares.collect();
+    let summary = format!("near its quota: {}", shares.join(", "));
+    (!shares.is_empty()).then(|| item(false, "endpoint", &show::endpoint_name(fleet, id), summary))
+}

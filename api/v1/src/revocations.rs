@@ -1,0 +1,165 @@
+//! Certificate revocation. Every process of the cell rejects a revoked certificate.
+
+use super::call::Call;
+use super::errors::{Problem, ProblemKind};
+use super::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
+use super::parameter::WRITE;
+use super::request::{WriteRequest, newest, reading};
+use actix_web::HttpResponse;
+use berth_api_operations::access::RequiredAccess;
+use berth_model::auth::certificate::{CertificateSubject, Revocation};
+use berth_model::command::CommandBody;
+use berth_model::view::{CertifiedRole, RevocationRequest, RevocationView, RevocationsView};
+use berth_model::{Access, EndpointId, HostId, Timestamp};
+use berth_scheduler::Fleet;
+use berth_wire::pki::ISSUED_DAYS;
+use berth_wire::tls::Role;
+
+/// Maximum lifetime of a certificate, plus one day because a new certificate is backdated by a day.
+const LONGEST_MS: u64 = (ISSUED_DAYS as u64 + 1) * 24 * 60 * 60 * 1000;
+
+pub const OPERATIONS: &[Operation] = &[
+    Operation {
+        verb: HttpMethod::Get,
+        path: "/v1/revocations",
+        id: "listRevocations",
+        needs: RequiredAccess::Cell(Access::Admin),
+        tag: "revocations",
+        summary: "List certificate revocations.",
+        parameters: &[],
+        body: None,
+        answers: &[ResponseSpec {
+            status: 200,
+            summary: "The revocations, by certificate subject.",
+            content: &[Content::Json(schema_of::<RevocationsView>)],
+            etag: false,
+        }],
+        problems: &[],
+        links: &[],
+        handler: handler!(list),
+    },
+    Operation {
+        verb: HttpMethod::Post,
+        path: "/v1/revocations",
+        id: "revokeCertificates",
+        needs: RequiredAccess::Cell(Access::Admin),
+        tag: "revocations",
+        summary: "Revoke a subject's certificates issued up to a given time, by default now.",
+        parameters: &[WRITE],
+        body: Some(Body {
+            schema: schema_of::<RevocationRequest>,
+            required: true,
+            example: r#"{"role": "client", "id": "mallory"}"#,
+        }),
+        answers: &[ResponseSpec {
+            status: 200,
+            summary: "The certificates are revoked. Certificates issued later are valid.",
+            content: &[Content::Json(schema_of::<RevocationView>)],
+            etag: false,
+        }],
+        problems: &[
+            ProblemKind::NotFound,
+            ProblemKind::Contradiction,
+            ProblemKind::InUse,
+            ProblemKind::Unconfirmed,
+        ],
+        links: &[],
+        handler: handler!(revoke),
+    },
+];
+
+async fn list(call: Call) -> Result<HttpResponse, Problem> {
+    let reading = reading(&call).await?;
+    let fleet = &reading.fleet;
+    let cell = fleet.cell().map(|cell| cell.to_string()).unwrap_or_default();
+    let items = fleet.revocations().iter();
+    let items = items.filter_map(|(holder, revocation)| show(holder, revocation)).collect();
+    let monitors = fleet
+        .revocations()
+        .iter()
+        .filter_map(|(holder, one)| super::monitoring::revocation(holder, one))
+        .collect();
+    Ok(HttpResponse::Ok().json(RevocationsView { cell, items, monitors }))
+}
+
+async fn revoke(call: Call) -> Result<HttpResponse, Problem> {
+    let RevocationRequest { role, id, issued_until_ms } = call.body()?;
+    check(role, &id, &reading(&call).await?.fleet)?;
+    let holder = CertificateSubject::new(tls_role(role).as_str(), id);
+    let revocation = submit(&call, &holder, issued_until_ms).await?;
+    Ok(HttpResponse::Ok().json(show(&holder, &revocation)))
+}
+
+pub(super) async fn submit(
+    call: &Call,
+    holder: &CertificateSubject,
+    issued_until_ms: Option<u64>,
+) -> Result<Revocation, Problem> {
+    let write = WriteRequest::read(call);
+    let body = CommandBody::RevokeCertificates {
+        holder: holder.clone(),
+        until: issued_until_ms.map(Timestamp),
+        longest_ms: LONGEST_MS,
+    };
+    write.submit(&call.api, EndpointId::SYSTEM, "revoke certificates", body).await?;
+    tracing::info!(%holder, by = %write.principal, "certificates were revoked");
+    let fleet = newest(&call.api);
+    let stored = fleet.revocations().get(holder).copied();
+    stored.ok_or_else(|| Problem::not_found("the revocation has already expired"))
+}
+
+/// Rejects an `id` that no certificate of `role` could have. In a revocation, such an id is a typo,
+/// and accepting it would leave the intended certificate valid.
+pub(super) fn check(role: CertifiedRole, id: &str, fleet: &Fleet) -> Result<(), Problem> {
+    let invalid = |detail: &str| Err(Problem::new(ProblemKind::Contradiction, detail).at("id"));
+    match role {
+        CertifiedRole::Endpoint if fleet.endpoint_named(id).is_none() => {
+            Err(Problem::not_found(format!("no endpoint named `{id}`")))
+        }
+        CertifiedRole::Scheduler if id.parse::<u64>().is_err() => {
+            invalid("id: a scheduler's id is its replica number")
+        }
+        CertifiedRole::Node | CertifiedRole::Keeper | CertifiedRole::Switch
+            if id.parse::<HostId>().is_err() =>
+        {
+            invalid("id: a node, keeper or switch has the id of its host, host-…")
+        }
+        CertifiedRole::Scheduler
+        | CertifiedRole::Node
+        | CertifiedRole::Keeper
+        | CertifiedRole::Switch
+        | CertifiedRole::Client
+        | CertifiedRole::Endpoint => Ok(()),
+    }
+}
+
+pub(super) const fn tls_role(role: CertifiedRole) -> Role {
+    match role {
+        CertifiedRole::Scheduler => Role::Scheduler,
+        CertifiedRole::Node => Role::Node,
+        CertifiedRole::Keeper => Role::Keeper,
+        CertifiedRole::Switch => Role::Switch,
+        CertifiedRole::Client => Role::Client,
+        CertifiedRole::Endpoint => Role::Endpoint,
+    }
+}
+
+/// Returns `None` for monitors, which are listed separately, and for a role that this build does
+/// not know.
+fn show(holder: &CertificateSubject, revocation: &Revocation) -> Option<RevocationView> {
+    let roles = [
+        CertifiedRole::Scheduler,
+        CertifiedRole::Node,
+        CertifiedRole::Keeper,
+        CertifiedRole::Switch,
+        CertifiedRole::Client,
+        CertifiedRole::Endpoint,
+    ];
+    let role = roles.into_iter().find(|role| tls_role(*role).as_str() == holder.role)?;
+    Some(RevocationView {
+        role,
+        id: holder.id.clone(),
+        issued_until_ms: revocation.at.0,
+        ends_at_ms: revocation.ends.0,
+    })
+}

@@ -1,0 +1,323 @@
+//! Plans a whole input. The order of the commands lets objects refer to each other in any order.
+
+use super::bodies::{ClusterBody, EndpointBody, Named, Owned, Settings};
+use super::export::{self, Key, Kind, Objects};
+use super::objects;
+use super::plan::{Plan, within};
+use crate::clusters::gone;
+use crate::errors::{Problem, ProblemKind};
+use crate::request::WriteRequest;
+use crate::{container_networks, show, volume_schedules, volume_stores};
+use berth_model::command::CommandBody;
+use berth_model::view::{ApplyView, ContainerNetworkRequest, SYSTEM_ENDPOINT};
+use berth_model::{EndpointId, FeatureLevel, NetworkId, PortRange, Record, Setting};
+use berth_scheduler::Fleet;
+use std::collections::BTreeMap;
+
+/// Returns the commands that make `fleet` match `settings`, and the changes that they make.
+pub fn plan(
+    fleet: &Fleet,
+    write: &WriteRequest,
+    settings: Settings,
+    prune: bool,
+) -> Result<(Plan, ApplyView), Problem> {
+    if fleet.feature_level() < FeatureLevel::EXTENSIONS {
+        let detail = "some schedulers run an older release, which cannot record the objects that \
+                      an apply creates; upgrade them first";
+        return Err(Problem::new(ProblemKind::NotSupported, detail));
+    }
+    let listed = positions(&settings)?;
+    if prune && listed.is_empty() {
+        let detail = "prune: the input has no objects, so every applied object would be removed; \
+                      list at least one object";
+        return Err(Problem::new(ProblemKind::Contradiction, detail));
+    }
+    let before = export::objects(fleet)?;
+    let is_pruned = |key: &Key, record: &Record| {
+        prune && !listed.contains_key(key) && fleet.extension(record).applied()
+    };
+    let pruned = before.iter().filter(|(key, object)| is_pruned(key, &object.record));
+    let pruned = pruned.map(|(key, object)| (key.clone(), object.record.clone())).collect();
+    let plan = Plan::new(fleet, write, String::new());
+    let mut apply = Apply { plan, fleet, before: &before, listed: &listed, pruned };
+    apply.all(settings)?;
+
+    let changes = export::changes(&before, &export::objects(&apply.plan.fleet)?);
+    let unchanged = listed.keys().filter(|key| !changes.contains_key(*key)).count();
+    let view = ApplyView {
+        cell: show::cell_name(fleet),
+        dry_run: false,
+        changes: changes.into_values().collect(),
+        unchanged: u32::try_from(unchanged).unwrap_or(u32::MAX),
+    };
+    Ok((apply.plan, view))
+}
+
+/// Returns the path of each object in the request body. Refuses duplicates.
+fn positions(settings: &Settings) -> Result<BTreeMap<Key, String>, Problem> {
+    let rules = settings.rules.iter().map(|rule| {
+        Key::owned(Kind::Rule, rule.endpoint.as_deref().unwrap_or(SYSTEM_ENDPOINT), &rule.name)
+    });
+    let lists: [Vec<Key>; 6] = [
+        settings.clusters.iter().map(|it| Key::named(Kind::Cluster, &it.name)).collect(),
+        settings.endpoints.iter().map(|it| Key::named(Kind::Endpoint, &it.name)).collect(),
+        settings.volume_stores.iter().map(|it| key(Kind::VolumeStore, it)).collect(),
+        settings.volume_schedules.iter().map(|it| key(Kind::VolumeSchedule, it)).collect(),
+        settings.container_networks.iter().map(|it| key(Kind::ContainerNetwork, it)).collect(),
+        rules.collect(),
+    ];
+    let mut positions = BTreeMap::new();
+    for (index, key) in lists.into_iter().flat_map(|list| list.into_iter().enumerate()) {
+        let at = format!("{}[{index}]", key.kind.list());
+        if let Some(first) = positions.insert(key.clone(), at.clone()) {
+            let detail = format!("{key} is also listed at {first}; remove one");
+            return Err(Problem::contradiction(at, detail));
+        }
+    }
+    Ok(positions)
+}
+
+fn key<T>(kind: Kind, object: &Owned<T>) -> Key {
+    Key::owned(kind, &object.endpoint, &object.name)
+}
+
+struct Apply<'a> {
+    plan: Plan,
+    /// The fleet before the apply.
+    fleet: &'a Fleet,
+    before: &'a Objects,
+    listed: &'a BTreeMap<Key, String>,
+    pruned: BTreeMap<Key, Record>,
+}
+
+impl Apply<'_> {
+    fn all(&mut self, settings: Settings) -> Result<(), Problem> {
+        self.clusters(settings.clusters)?;
+        self.endpoints(settings.endpoints)?;
+        for store in settings.volume_stores {
+            self.set(&key(Kind::VolumeStore, &store), |plan| {
+                let id = owner(&plan.fleet, &store.endpoint)?;
+                let endpoint = plan.fleet.endpoint(id).ok_or_else(|| gone("endpoint"))?;
+                let set = volume_stores::set(&plan.fleet, endpoint, &store.name, store.body)?;
+                plan.push(set).map(|()| Record::VolumeStore(id, store.name))
+            })?;
+        }
+        for schedule in settings.volume_schedules {
+            self.set(&key(Kind::VolumeSchedule, &schedule), |plan| {
+                let id = owner(&plan.fleet, &schedule.endpoint)?;
+                plan.push(volume_schedules::set(id, &schedule.name, schedule.body))?;
+                Ok(Record::VolumeSchedule(id, schedule.name))
+            })?;
+        }
+        self.networks(settings.container_networks)?;
+        for rule in settings.rules {
+            let endpoint = rule.endpoint.clone().unwrap_or_else(|| SYSTEM_ENDPOINT.to_owned());
+            self.set(&Key::owned(Kind::Rule, &endpoint, &rule.name), |plan| {
+                let is_system = endpoint == SYSTEM_ENDPOINT;
+                let id =
+                    if is_system { EndpointId::SYSTEM } else { owner(&plan.fleet, &endpoint)? };
+                objects::set_rule(plan, id, rule).map(Record::Rule)
+            })?;
+        }
+        for kind in [Kind::Rule, Kind::VolumeSchedule, Kind::VolumeStore, Kind::Endpoint] {
+            self.prune(kind, remove)?;
+        }
+        // Pruned clusters may be each other's failover clusters.
+        self.prune(Kind::Cluster, |plan, record| {
+            let &Record::Cluster(cluster) = record else { return Ok(()) };
+            plan.push(CommandBody::SetFailoverClusters { cluster, clusters: None })
+        })?;
+        self.prune(Kind::Cluster, remove)
+    }
+
+    fn clusters(&mut self, clusters: Vec<Named<ClusterBody>>) -> Result<(), Problem> {
+        for Named { name, body } in &clusters {
+            if self.fleet.cluster_named(name).is_none() {
+                self.set(&Key::named(Kind::Cluster, name), |plan| {
+                    objects::create_cluster(plan, name, body).map(Record::Cluster)
+                })?;
+            }
+        }
+        for Named { name, mut body } in clusters {
+            body.availability.get_or_insert_default();
+            self.change(&Key::named(Kind::Cluster, &name), |plan| {
+                let id = plan.fleet.cluster_named(&name).ok_or_else(|| gone("cluster"))?.id;
+                objects::configure_cluster(plan, id, &body)
+            })?;
+        }
+        Ok(())
+    }
+
+    fn endpoints(&mut self, endpoints: Vec<Named<EndpointBody>>) -> Result<(), Problem> {
+        self.release_ports(&endpoints)?;
+        for Named { name, body } in endpoints {
+            let key = Key::named(Kind::Endpoint, &name);
+            if self.fleet.endpoint_named(&name).is_none() {
+                self.set(&key, |plan| {
+                    objects::create_endpoint(plan, &name, &body).map(Record::Endpoint)
+                })?;
+            }
+            self.change(&key, |plan| {
+                let id = owner(&plan.fleet, &name)?;
+                let endpoint = plan.fleet.endpoint(id).ok_or_else(|| gone("endpoint"))?;
+                let body = objects::with_defaults(endpoint, body);
+                objects::configure_endpoint(plan, id, &body)
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Releases the port ranges that the input moves from one endpoint to another.
+    fn release_ports(&mut self, endpoints: &[Named<EndpointBody>]) -> Result<(), Problem> {
+        let mut wanted: Vec<(&String, PortRange)> = Vec::new();
+        for Named { name, body } in endpoints {
+            let texts = body.policy.iter().flat_map(|policy| policy.port_ranges.iter().flatten());
+            wanted.extend(texts.filter_map(|text| Some((name, text.parse::<PortRange>().ok()?))));
+        }
+        let fleet = self.fleet;
+        for endpoint in fleet.endpoints() {
+            let key = Key::named(Kind::Endpoint, &endpoint.name);
+            let mut policy = Box::new(endpoint.policy.clone());
+            policy.ports.retain(|range| {
+                !wanted.iter().any(|(name, it)| **name != endpoint.name && it.overlaps(*range))
+            });
+            let is_managed = self.listed.contains_key(&key) || self.pruned.contains_key(&key);
+            if is_managed && *policy != endpoint.policy {
+                let (endpoint, image_store) = (endpoint.id, endpoint.image_store);
+                let set = CommandBody::SetEndpointPolicy { endpoint, policy, image_store };
+                self.change(&key, |plan| plan.push(set))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// A network cannot change, so it is removed and created again. All removals come first,
+    /// because they free subnets.
+    fn networks(&mut self, networks: Vec<Owned<ContainerNetworkRequest>>) -> Result<(), Problem> {
+        self.prune(Kind::ContainerNetwork, remove)?;
+        let mut missing = Vec::new();
+        for network in networks {
+            let key = key(Kind::ContainerNetwork, &network);
+            let new = self.change(&key, |plan| {
+                let owner = owner(&plan.fleet, &network.endpoint)?;
+                let id = NetworkId::from_bytes(plan.write.derive(&format!("id of {key}")));
+                let new = container_networks::new_network(id, &network.name, network.body)?;
+                if let Some(existing) = plan.fleet.network_named(owner, &network.name) {
+                    let id = existing.id;
+                    match container_networks::check_same(existing, &new) {
+                        Ok(()) => return Ok(None),
+                        Err(problem) if problem.kind == ProblemKind::NameTaken => {
+                            return Err(problem.at("name"));
+                        }
+                        Err(_) => plan.push(CommandBody::RemoveNetwork { id })?,
+                    }
+                }
+                Ok(Some((owner, new)))
+            })?;
+            missing.extend(new.map(|new| (key, new)));
+        }
+        for (key, (owner, new)) in missing {
+            let record = Record::Network(new.id);
+            self.set(&key, |plan| objects::create_network(plan, owner, new).map(|()| record))?;
+        }
+        Ok(())
+    }
+
+    /// Plans the commands that create or replace an object. Marks the object as applied if it is
+    /// new, or if it replaces a marked object.
+    fn set(
+        &mut self,
+        key: &Key,
+        commands: impl FnOnce(&mut Plan) -> Result<Record, Problem>,
+    ) -> Result<(), Problem> {
+        let marks =
+            self.before.get(key).is_none_or(|it| self.fleet.extension(&it.record).applied());
+        self.change(key, |plan| {
+            let record = commands(plan)?;
+            if !marks {
+                return Ok(());
+            }
+            let (set, remove) = (Setting::Applied.into(), Vec::new());
+            plan.push(CommandBody::ChangeSettings { record, set, remove })
+        })
+    }
+
+    /// Plans commands for an object, and locates their problems in the request body.
+    fn change<T>(
+        &mut self,
+        key: &Key,
+        commands: impl FnOnce(&mut Plan) -> Result<T, Problem>,
+    ) -> Result<T, Problem> {
+        self.plan.object = key.to_string();
+        commands(&mut self.plan).map_err(|mut problem| {
+            let is_hardware = |kind: &str| problem.detail.contains(&format!("no {kind} `"));
+            if is_hardware("host") || is_hardware("datastore") {
+                problem.detail.push_str("; check the name, or join the host first");
+            }
+            match self.listed.get(key) {
+                Some(at) => within(at, problem),
+                None => Problem { detail: format!("cannot prune {key}: {problem}"), ..problem },
+            }
+        })
+    }
+
+    fn prune(
+        &mut self,
+        kind: Kind,
+        commands: fn(&mut Plan, &Record) -> Result<(), Problem>,
+    ) -> Result<(), Problem> {
+        for (key, record) in self.pruned.clone().iter().filter(|(key, _)| key.kind == kind) {
+            self.change(key, |plan| commands(plan, record))?;
+        }
+        Ok(())
+    }
+}
+
+/// Finds an endpoint by name. Ids are not accepted, so that each object has one key.
+fn owner(fleet: &Fleet, name: &str) -> Result<EndpointId, Problem> {
+    match fleet.endpoint_named(name) {
+        Some(endpoint) if endpoint.deleting => {
+            let detail = format!("endpoint {name} is being deleted; finish the deletion first");
+            Err(Problem::new(ProblemKind::Conflict, detail))
+        }
+        Some(endpoint) => Ok(endpoint.id),
+        None => {
+            let detail = format!("no endpoint `{name}`; check the name, or add it to the input");
+            Err(Problem::not_found(detail).at("endpoint"))
+        }
+    }
+}
+
+fn remove(plan: &mut Plan, record: &Record) -> Result<(), Problem> {
+    let command = match record.clone() {
+        Record::Cluster(cluster) => CommandBody::RemoveCluster { cluster },
+        Record::Endpoint(id) => {
+            check_empty(&plan.fleet, id)?;
+            CommandBody::RemoveEndpoint { id }
+        }
+        Record::Rule(id) => CommandBody::RemoveRule { id },
+        Record::Network(id) => CommandBody::RemoveNetwork { id },
+        Record::VolumeStore(endpoint, label) => {
+            CommandBody::SetVolumeStore { endpoint, label, store: None }
+        }
+        Record::VolumeSchedule(endpoint, name) => {
+            CommandBody::SetVolumeSchedule { endpoint, name, schedule: None }
+        }
+        // An apply never creates a container VM.
+        Record::ContainerVm(_) => return Ok(()),
+    };
+    plan.push(command)
+}
+
+/// Refuses an endpoint with objects that `RemoveEndpoint` would remove with it. The command itself
+/// refuses an endpoint with other objects.
+fn check_empty(fleet: &Fleet, id: EndpointId) -> Result<(), Problem> {
+    let stores = fleet.volume_stores(id).map(|(label, _)| format!("volume store {label}"));
+    let schedules = fleet.volume_schedules().filter(|(owner, _, _)| *owner == id);
+    let schedules = schedules.map(|(_, name, _)| format!("volume schedule {name}"));
+    let tokens = fleet.tokens().filter(|token| token.meta.endpoint == id);
+    let tokens = tokens.map(|token| format!("token {}", token.name));
+    let Some(object) = stores.chain(schedules).chain(tokens).next() else { return Ok(()) };
+    let detail = format!("it still has {object}; remove that first, or list the endpoint");
+    Err(Problem::new(ProblemKind::InUse, detail))
+}

@@ -1,0 +1,119 @@
+//! Declarative settings: exports a cell's settings, and makes a cell match a list of objects.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `bodies` | request bodies, composed from the bodies of the single resources |
+//! | `export` | the settings of a fleet, and the difference between two fleets |
+//! | `plan` | commands that are checked on a copy of the fleet before any is submitted |
+//! | `objects` | the commands for one object |
+//! | `apply` | the order of the commands for a whole input, and pruning |
+
+mod apply;
+pub mod bodies;
+mod export;
+pub mod objects;
+pub mod plan;
+
+use super::call::Call;
+use super::errors::{Problem, ProblemKind};
+use super::in_background;
+use super::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
+use super::page::revision;
+use super::parameter::{Parameter, ParameterType, READ};
+use super::request::{WriteRequest, read_response, reading};
+use actix_web::HttpResponse;
+use berth_api_operations::access::RequiredAccess;
+use berth_model::Access;
+use berth_model::view::ApplyView;
+use bodies::Settings;
+
+pub const OPERATIONS: &[Operation] = &[
+    Operation {
+        verb: HttpMethod::Get,
+        path: "/v1/settings",
+        id: "exportSettings",
+        needs: RequiredAccess::Cell(Access::Viewer),
+        tag: "settings",
+        summary: "Export the cell's settings. They contain no secrets.",
+        parameters: &[READ],
+        body: None,
+        answers: &[ResponseSpec {
+            status: 200,
+            summary: "The settings, as a body for `POST /v1/settings/apply`.",
+            content: &[Content::Json(schema_of::<Settings>)],
+            etag: true,
+        }],
+        problems: &[],
+        links: &[],
+        handler: handler!(get),
+    },
+    Operation {
+        verb: HttpMethod::Post,
+        path: "/v1/settings/apply",
+        id: "applySettings",
+        needs: RequiredAccess::Cell(Access::Admin),
+        tag: "settings",
+        summary: "Create or replace the listed objects. All are checked before any is changed.",
+        parameters: &[&[
+            Parameter::query("dry_run", ParameterType::Truth, "Only report the changes."),
+            Parameter::query(
+                "prune",
+                ParameterType::Truth,
+                "Remove the objects that an earlier apply created and that are not listed.",
+            ),
+        ]],
+        body: Some(Body {
+            schema: schema_of::<Settings>,
+            required: true,
+            example: r#"{"endpoints": [{"name": "research", "quota": {"container_vms": 20}}]}"#,
+        }),
+        answers: &[ResponseSpec {
+            status: 200,
+            summary: "The changes.",
+            content: &[Content::Json(schema_of::<ApplyView>)],
+            etag: false,
+        }],
+        problems: &[
+            ProblemKind::NotFound,
+            ProblemKind::NameTaken,
+            ProblemKind::Conflict,
+            ProblemKind::Contradiction,
+            ProblemKind::InUse,
+            ProblemKind::NotSupported,
+            ProblemKind::Unconfirmed,
+            ProblemKind::RollCall,
+            ProblemKind::LowSpace,
+        ],
+        links: &[],
+        handler: handler!(post),
+    },
+];
+
+async fn get(call: Call) -> Result<HttpResponse, Problem> {
+    let reading = reading(&call).await?;
+    let (fleet, permit) = (reading.fleet.clone(), call.api.query_permit().await?);
+    let settings = in_background(move || {
+        let _permit = permit;
+        export::objects(&fleet).map(export::document)
+    })
+    .await??;
+    let etag = revision(&reading.fleet, reading.fleet.index());
+    Ok(read_response(&call, &reading, &etag.0, &settings))
+}
+
+async fn post(call: Call) -> Result<HttpResponse, Problem> {
+    let write = WriteRequest::read(&call);
+    let settings: Settings = call.body()?;
+    let (dry_run, prune) = (call.flag("dry_run"), call.flag("prune"));
+    let permit = call.api.query_permit().await?;
+    let fleet = reading(&call).await?.fleet;
+    let (plan, view) = in_background(move || {
+        let _permit = permit;
+        apply::plan(&fleet, &write, settings, prune)
+    })
+    .await??;
+    if !dry_run {
+        plan.submit(&call.api, None).await?;
+    }
+    Ok(HttpResponse::Ok().json(ApplyView { dry_run, ..view }))
+}

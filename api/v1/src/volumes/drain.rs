@@ -1,0 +1,295 @@
+//! Datastore drains: block new placements, move the volumes elsewhere, and report the objects that
+//! stay.
+//!
+//! A destination chosen here is reachable from every host that reached the source, so no container
+//! loses a candidate host. The handler does not wait for the moves and stores no state.
+
+use super::adoption::find;
+use super::jobs::movable;
+use crate::call::Call;
+use crate::errors::{Problem, ProblemKind};
+use crate::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
+use crate::parameter::{Parameter, WRITE};
+use crate::request::{WriteRequest, newest, reading};
+use crate::{Api, lookup, show};
+use actix_web::HttpResponse;
+use berth_api_operations::access::RequiredAccess;
+use berth_model::command::CommandBody;
+use berth_model::view::{DrainRequest, DrainView, DrainedVolumeView, bounds};
+use berth_model::volume::StorePlace;
+use berth_model::{
+    Access, Bytes, Datastore, DatastoreId, EndpointId, JobState, VmState, Volume, VolumeId,
+    VolumePlace, VolumeState, VolumeWork,
+};
+use berth_scheduler::Fleet;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The datastore path parameter. The datastore in its OpenAPI example is safe to drain, because no
+/// other example uses that datastore.
+const NAME: Parameter =
+    Parameter::path("datastore", bounds::NAME, "Name or id of a datastore.", "spare");
+
+const REMAINING: ResponseSpec = ResponseSpec {
+    status: 200,
+    summary: "The remaining objects, each with its destination or the reason it stays.",
+    content: &[Content::Json(schema_of::<DrainView>)],
+    etag: false,
+};
+
+pub const OPERATIONS: &[Operation] = &[
+    Operation {
+        verb: HttpMethod::Get,
+        path: "/v1/datastores/{datastore}/drain",
+        id: "getDrain",
+        needs: RequiredAccess::Cell(Access::Viewer),
+        tag: "datastores",
+        summary: "List the objects stored on a datastore.",
+        parameters: &[&[NAME]],
+        body: None,
+        answers: &[REMAINING],
+        problems: &[ProblemKind::Conflict],
+        links: &[],
+        handler: handler!(get),
+    },
+    Operation {
+        verb: HttpMethod::Post,
+        path: "/v1/datastores/{datastore}/drain",
+        id: "drainDatastore",
+        needs: RequiredAccess::Cell(Access::Operator),
+        tag: "datastores",
+        summary: "Put a datastore into maintenance and move its volumes elsewhere.",
+        parameters: &[&[NAME], WRITE],
+        body: Some(Body { schema: schema_of::<DrainRequest>, required: false, example: "{}" }),
+        answers: &[REMAINING],
+        problems: &[ProblemKind::Conflict, ProblemKind::Contradiction, ProblemKind::LowSpace],
+        links: &[],
+        handler: handler!(begin),
+    },
+];
+
+async fn get(call: Call) -> Result<HttpResponse, Problem> {
+    let reading = reading(&call).await?;
+    let datastore = lookup::datastore(&reading.fleet, call.path("datastore"))?;
+    let unknown = unknown(&call.api, &reading.fleet, datastore).await?;
+    let view = left(&newest(&call.api), datastore.id, &BTreeMap::new(), unknown);
+    Ok(HttpResponse::Ok().json(&view))
+}
+
+async fn begin(call: Call) -> Result<HttpResponse, Problem> {
+    let write = WriteRequest::read(&call);
+    let DrainRequest { to } = call.body_or_default()?;
+    let reading = reading(&call).await?;
+    let (api, fleet) = (&call.api, &reading.fleet);
+    let datastore = lookup::datastore(fleet, call.path("datastore"))?;
+    let to = to.map(|name| lookup::datastore(fleet, &name)).transpose()?.map(|to| to.id);
+    let from = datastore.id;
+    if to == Some(from) {
+        let detail = "to: must differ from the datastore that is being drained";
+        return Err(Problem::new(ProblemKind::Contradiction, detail).at("to"));
+    }
+    // Before changing anything, search the datastore for volumes that the cell has no record of. If
+    // no host can run that search, the drain fails, because it could not report which objects stay
+    // on the datastore.
+    let unknown = unknown(api, fleet, datastore).await?;
+    let set_maintenance =
+        CommandBody::SetDatastoreMaintenance { datastore: from, maintenance: true };
+    write.submit(api, EndpointId::SYSTEM, "drain", set_maintenance).await?;
+    let mut refused = BTreeMap::new();
+    for id in to_move(&newest(api), from) {
+        let (fleet, step) = (newest(api), format!("move {id}"));
+        let volume = fleet.volume(id).filter(|_| !write.has_done(&fleet, &step));
+        let Some(volume) = volume else { continue };
+        let to = match destination(&fleet, volume, to) {
+            Ok(to) => to,
+            Err(reason) => {
+                refused.insert(id, reason);
+                continue;
+            }
+        };
+        let start = CommandBody::StartVolumeJob { id, work: Box::new(VolumeWork::Move { to }) };
+        match write.submit(api, volume.endpoint(), &step, start).await {
+            Ok(_) => {}
+            // A status of 429 or above reports a problem of the whole cell, so moving the remaining
+            // volumes would fail too.
+            Err(problem) if problem.kind.status() >= ProblemKind::TooMany.status() => {
+                return Err(problem);
+            }
+            Err(problem) => {
+                refused.insert(id, problem.detail);
+            }
+        }
+    }
+    Ok(HttpResponse::Ok().json(left(&newest(api), from, &refused, unknown)))
+}
+
+/// Returns the volumes on datastore `from` that the drain still has to move: all except volumes
+/// that are already being moved or removed.
+fn to_move(fleet: &Fleet, from: DatastoreId) -> Vec<VolumeId> {
+    let here = fleet.volumes().filter(|volume| volume.datastore() == Some(from));
+    let candidates = here.filter(|volume| {
+        volume.state != VolumeState::Removing
+            && !matches!(volume.work(), Some(VolumeWork::Move { .. }))
+    });
+    candidates.map(|volume| volume.id).collect()
+}
+
+/// Chooses the destination of a volume, or returns the reason why the volume must stay.
+fn destination(
+    fleet: &Fleet,
+    volume: &Volume,
+    requested: Option<DatastoreId>,
+) -> Result<DatastoreId, String> {
+    if let Some(reason) = snapshot_blocker(fleet, volume) {
+        return Err(reason);
+    }
+    let lookup_datastore = |id: DatastoreId| fleet.datastore(id).ok_or("its datastore is unknown");
+    let to = match (requested, volume.datastore()) {
+        (Some(to), _) => lookup_datastore(to)?,
+        (None, Some(from)) => {
+            with_most_free_space(fleet, lookup_datastore(from)?, volume.charge())?
+        }
+        (None, None) => return Err("it is on NFS".to_owned()),
+    };
+    movable(fleet, volume, to).map(|()| to.id)
+}
+
+/// Picks a destination for a volume on the drained datastore `from`: the datastore with the most
+/// free space that has the same storage class as `from`, has `needed` bytes free, and is reachable
+/// from all hosts that reach `from`.
+fn with_most_free_space<'a>(
+    fleet: &'a Fleet,
+    from: &Datastore,
+    needed: Bytes,
+) -> Result<&'a Datastore, String> {
+    let fits = |other: &&Datastore| {
+        other.id != from.id
+            && other.class == from.class
+            && from.hosts.is_subset(&other.hosts)
+            && fleet.takes_disks(other)
+            && fleet.free_on_datastore(other) >= needed
+    };
+    let others = fleet.datastores().filter(fits);
+    others.max_by_key(|other| (fleet.free_on_datastore(other), other.id)).ok_or_else(|| {
+        format!(
+            "no other datastore of class {} has enough free capacity and is reachable from the \
+             same hosts; choose one with --to",
+            from.class
+        )
+    })
+}
+
+/// Returns a message if the volume's snapshots prevent its move to another datastore: snapshots can
+/// be moved only while no container has the disk open.
+fn snapshot_blocker(fleet: &Fleet, volume: &Volume) -> Option<String> {
+    let holder = fleet.direct_users(volume.id).find(|vm| vm.state.holds_volumes())?;
+    let names: Vec<&str> = volume.snapshots.iter().map(|one| one.name.as_str()).collect();
+    (!names.is_empty()).then(|| {
+        format!(
+            "its snapshots {} can move only while no container uses it; stop {} and drain again",
+            names.join(", "),
+            holder.name
+        )
+    })
+}
+
+/// Lists all objects on the datastore, except objects that are being removed. `refused` holds the
+/// reasons why volumes could not be moved.
+fn left(
+    fleet: &Fleet,
+    datastore: DatastoreId,
+    refused: &BTreeMap<VolumeId, String>,
+    unknown: Vec<String>,
+) -> DrainView {
+    let qualified_name =
+        |owner, name: &str| format!("{}/{name}", show::endpoint_name(fleet, owner));
+    let volumes = fleet.volumes().filter(|volume| volume.state != VolumeState::Removing);
+    let volumes = volumes.filter_map(|volume| {
+        let (to, stays) = drain_state(fleet, volume, datastore)?;
+        Some(DrainedVolumeView {
+            volume: qualified_name(volume.endpoint(), &volume.name),
+            to: to.map(|to| show::datastore_name(fleet, to)),
+            stays: refused.get(&volume.id).cloned().or(stays).filter(|_| to.is_none()),
+        })
+    });
+    let vms = fleet.containers().filter(|vm| {
+        vm.datastore == Some(datastore) && !matches!(vm.state, VmState::Removing { .. })
+    });
+    let only_here = BTreeSet::from([datastore]);
+    let images = fleet.images_of(EndpointId::SYSTEM);
+    let images = images.filter(|image| image.datastores == only_here).map(|image| {
+        let id = || format!("sha256:{}", image.id);
+        image.references.first().cloned().unwrap_or_else(id)
+    });
+    DrainView {
+        volumes: volumes.collect(),
+        container_vms: vms.map(|vm| qualified_name(vm.endpoint(), &vm.name)).collect(),
+        // Deduplicate: several endpoints may have the same image.
+        images: images.collect::<BTreeSet<String>>().into_iter().collect(),
+        unknown,
+    }
+}
+
+/// For a volume with files on the datastore, returns the destination of its move or the reason why
+/// the volume stays. Uses only the volume's record in the fleet.
+fn drain_state(
+    fleet: &Fleet,
+    volume: &Volume,
+    datastore: DatastoreId,
+) -> Option<(Option<DatastoreId>, Option<String>)> {
+    let is_here = volume.datastore() == Some(datastore);
+    match volume.work() {
+        Some(VolumeWork::Move { to }) if is_here => return Some((Some(*to), None)),
+        // The volume has moved to another datastore, and its old files on the drained datastore are
+        // being deleted.
+        Some(VolumeWork::Clear { datastore: old, end: _ }) if *old == datastore => {
+            return Some((volume.datastore(), None));
+        }
+        Some(_) | None => {}
+    }
+    let failed = volume.job.as_ref().and_then(|job| match (&job.work, &job.state) {
+        (VolumeWork::Move { .. }, JobState::Failed { why }) => Some(why.clone()),
+        (_, _) => None,
+    });
+    is_here.then(|| (None, failed.or_else(|| snapshot_blocker(fleet, volume))))
+}
+
+/// Finds the volumes on the datastore that the cell has no record of. Searches every folder that a
+/// volume store or a known volume uses on that datastore.
+async fn unknown(api: &Api, fleet: &Fleet, datastore: &Datastore) -> Result<Vec<String>, Problem> {
+    let mut unknown = Vec::new();
+    for folder in folders(fleet, datastore) {
+        let found = find(api, fleet, datastore, &folder).await.map_err(|reason| {
+            let detail = format!("cannot search datastore {}: {reason}", datastore.name);
+            Problem::new(ProblemKind::Conflict, detail)
+        })?;
+        // Compare with the newest fleet state, so that a volume created during the search is not
+        // reported as unknown.
+        let newest = newest(api);
+        let is_known = |volume: &Volume| {
+            let mut places = newest.volume(volume.id).into_iter().flat_map(Volume::charges);
+            places.any(|(at, _)| at == datastore.id)
+        };
+        let unrecorded = found.iter().filter(|volume| !is_known(volume));
+        unknown.extend(unrecorded.map(|volume| format!("volumes/{folder}/{}", volume.id)));
+    }
+    Ok(unknown)
+}
+
+fn folders(fleet: &Fleet, datastore: &Datastore) -> BTreeSet<String> {
+    let stores = fleet.endpoints().flat_map(|endpoint| fleet.volume_stores(endpoint.id));
+    let store_folders = stores.filter_map(|(_, store)| match &store.place {
+        StorePlace::Datastore { datastore: at, folder } => (*at == datastore.id).then_some(folder),
+        StorePlace::Class { class, folder } => {
+            StorePlace::class_matches(class, &datastore.class).then_some(folder)
+        }
+        StorePlace::Nfs(_) => None,
+    });
+    let volume_folders = fleet.volumes().filter_map(|volume| match &volume.place {
+        VolumePlace::Disk { datastore: at, folder } => (*at == datastore.id).then_some(folder),
+        VolumePlace::Nfs { .. } => None,
+    });
+    store_folders.chain(volume_folders).cloned().collect()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,120 @@
+//! `berth apply` and `berth export`: a cell's settings as files.
+
+mod input;
+mod syntax;
+#[cfg(test)]
+mod tests;
+
+use super::connection::Connection;
+use super::output::{self, Format};
+use anyhow::{Context, Result, anyhow};
+use berth_client::WriteOptions;
+use berth_client::view::ApplyView;
+use input::Input;
+use serde_json::Value;
+use serde_yaml_ng::Mapping;
+use std::path::PathBuf;
+
+/// Each kind of object in a file, with the name of its list in the API.
+const KINDS: [(&str, &str); 6] = [
+    ("cluster", "clusters"),
+    ("endpoint", "endpoints"),
+    ("volume-store", "volume_stores"),
+    ("volume-schedule", "volume_schedules"),
+    ("container-network", "container_networks"),
+    ("rule", "rules"),
+];
+
+/// Create or replace settings from YAML or JSON files.
+///
+/// The files describe clusters with their policies, endpoints, volume stores, volume schedules,
+/// container networks and rules. The whole input is checked before anything changes.
+#[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "Examples:\n  \
+    berth apply -f cell.yaml --dry-run\n  \
+    berth apply -f settings --prune")]
+pub struct ApplyArguments {
+    /// File, directory, or `-` for standard input (repeatable). Subdirectories are not read.
+    #[arg(long = "file", short = 'f', value_name = "FILE|DIR", required = true)]
+    files: Vec<PathBuf>,
+    /// Print the changes without making them.
+    #[arg(long)]
+    dry_run: bool,
+    /// Remove the objects that an earlier apply created and that the input no longer lists.
+    #[arg(long)]
+    prune: bool,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+/// Print the cell's settings as input for `berth apply`.
+///
+/// The output has no secrets. It is YAML unless `--output json` is given.
+#[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "Examples:\n  \
+    berth export\n  \
+    berth export --output json")]
+pub struct ExportArguments {
+    #[command(flatten)]
+    connection: Connection,
+}
+
+pub async fn apply(arguments: ApplyArguments) -> Result<()> {
+    let ApplyArguments { files, dry_run, prune, connection } = arguments;
+    let input = Input::read(&files)?;
+    let options = WriteOptions { dry_run, ..WriteOptions::NONE };
+    let view = match connection.client()?.apply_settings(&input.body(), prune, &options).await {
+        Ok(view) => view,
+        Err(error) => {
+            let located = error.problem().and_then(|problem| input.locate(problem));
+            return Err(located.map_or_else(|| error.into(), |message| anyhow!(message)));
+        }
+    };
+    match connection.output {
+        Format::Table => output::text(&diff(&view)),
+        Format::Json | Format::Yaml => output::structured(connection.output, &view),
+    }
+}
+
+fn diff(view: &ApplyView) -> String {
+    let mut lines = Vec::new();
+    for change in &view.changes {
+        lines.push(format!("{} {} {}", change.action, change.kind, change.name));
+        for field in &change.fields {
+            lines.extend(field.before.iter().map(|value| format!("  - {}: {value}", field.field)));
+            lines.extend(field.after.iter().map(|value| format!("  + {}: {value}", field.field)));
+        }
+    }
+    let outcome = if view.dry_run { "to change" } else { "changed" };
+    lines.push(format!("{} {outcome}, {} unchanged\n", view.changes.len(), view.unchanged));
+    lines.join("\n")
+}
+
+pub async fn export(ExportArguments { connection }: ExportArguments) -> Result<()> {
+    let settings = connection.client()?.export_settings().await?;
+    output::text(&render(&settings, connection.output)?)
+}
+
+/// Formats the API's lists as one YAML document per object, or as one JSON array.
+fn render(settings: &Value, format: Format) -> Result<String> {
+    let mut objects = Vec::new();
+    for (kind, list) in KINDS {
+        for object in settings[list].as_array().into_iter().flatten() {
+            let mut members: Vec<_> = object.as_object().into_iter().flatten().collect();
+            members.sort_by_key(|(name, _)| (*name != "name", *name != "endpoint"));
+            // A `Mapping` keeps the order of insertion.
+            let mut mapping = Mapping::new();
+            mapping.insert("kind".into(), kind.into());
+            for (name, value) in members {
+                let value = serde_yaml_ng::to_value(value).context("cannot format the settings")?;
+                mapping.insert(name.as_str().into(), value);
+            }
+            objects.push(mapping);
+        }
+    }
+    if format == Format::Json {
+        return output::serialize(format, &objects);
+    }
+    let documents = objects.iter().map(|object| output::serialize(Format::Yaml, object));
+    Ok(documents.collect::<Result<Vec<_>>>()?.join("---\n"))
+}

@@ -1,0 +1,227 @@
+//! Decodes and parses YAML and JSON files, and finds the line of a field.
+//!
+//! The parsers report positions only in errors. So [`line_of`] parses the text again, and fails on
+//! purpose at the field.
+
+use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
+use serde_json::{Map, Value};
+use std::cell::Cell;
+use std::fmt;
+
+/// Limit on the size of the parsed input, which YAML aliases can multiply.
+pub const EXPANDED_MAX: usize = 8 << 20;
+/// The size that each value counts towards [`EXPANDED_MAX`], in addition to its text.
+const VALUE_SIZE: usize = 8;
+
+#[derive(Debug)]
+pub struct SyntaxError {
+    pub line: Option<usize>,
+    pub message: String,
+}
+
+/// Decodes UTF-8, or UTF-16 with a byte order mark.
+pub fn decode(bytes: &[u8]) -> Result<String, SyntaxError> {
+    let invalid = |line: Option<usize>| SyntaxError {
+        line,
+        message: "invalid text encoding; save the file as UTF-8".to_owned(),
+    };
+    let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
+        let (pairs, odd) = rest.as_chunks::<2>();
+        let units: Vec<u16> = pairs.iter().copied().map(unit).collect();
+        String::from_utf16(&units).ok().filter(|_| odd.is_empty()).ok_or_else(|| invalid(None))
+    };
+    let text = match bytes {
+        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes)?,
+        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes)?,
+        _ => String::from_utf8(bytes.to_vec()).map_err(|error| {
+            let valid = &bytes[..error.utf8_error().valid_up_to()];
+            invalid(Some(valid.split(|byte| *byte == b'\n').count()))
+        })?,
+    };
+    if text.contains('\0') {
+        return Err(invalid(None));
+    }
+    // Concatenated files have a byte order mark at the start of each part.
+    Ok(text.trim_start_matches('\u{feff}').replace("\n\u{feff}", "\n"))
+}
+
+/// Parses all documents. An empty document is null. `budget` is the unused part of
+/// [`EXPANDED_MAX`].
+pub fn parse(text: &str, budget: &Cell<usize>) -> Result<Vec<Value>, SyntaxError> {
+    documents(text, budget, None)
+}
+
+/// Returns the line of the value at `path`, or else of its closest ancestor. A path starts with the
+/// index of the document, as in `0[2].quota`.
+pub fn line_of(text: &str, mut path: &str) -> Option<usize> {
+    loop {
+        match documents(text, &Cell::new(EXPANDED_MAX), Some(path)) {
+            Err(error) => return error.line,
+            Ok(_) => path = &path[..path.rfind(['.', '['])?],
+        }
+    }
+}
+
+fn documents(
+    text: &str,
+    budget: &Cell<usize>,
+    target: Option<&str>,
+) -> Result<Vec<Value>, SyntaxError> {
+    let node = |index: usize| Node { path: index.to_string(), target, budget };
+    // The YAML parser rejects some JSON, such as escaped surrogate pairs.
+    if serde_json::from_str::<IgnoredAny>(text).is_ok() {
+        let value = node(0).deserialize(&mut serde_json::Deserializer::from_str(text));
+        let value = value
+            .map_err(|error| SyntaxError { line: Some(error.line()), message: error.to_string() });
+        return Ok(vec![value?]);
+    }
+    let all = serde_yaml_ng::Deserializer::from_str(text).enumerate();
+    let values: Result<Vec<Value>, serde_yaml_ng::Error> =
+        all.map(|(index, document)| node(index).deserialize(document)).collect();
+    values.map_err(|error| SyntaxError {
+        line: error.location().map(|location| location.line()),
+        message: error.to_string(),
+    })
+}
+
+/// Reads the value at `path`. Fails at the path `target`.
+struct Node<'a> {
+    path: String,
+    target: Option<&'a str>,
+    budget: &'a Cell<usize>,
+}
+
+impl<'a> Node<'a> {
+    fn child(&self, path: String) -> Node<'a> {
+        Node { path, target: self.target, budget: self.budget }
+    }
+
+    /// Accounts for a value or key with `length` bytes of text.
+    fn enter<E: Error>(&self, length: usize) -> Result<(), E> {
+        if self.target == Some(self.path.as_str()) {
+            return Err(E::custom("found the target"));
+        }
+        let Some(left) = self.budget.get().checked_sub(VALUE_SIZE + length) else {
+            let limit = EXPANDED_MAX >> 20;
+            return Err(E::custom(format!("the input expands to more than {limit} MiB")));
+        };
+        self.budget.set(left);
+        Ok(())
+    }
+}
+
+impl<'de> DeserializeSeed<'de> for Node<'_> {
+    type Value = Value;
+
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Value, D::Error> {
+        deserializer.deserialize_any(self)
+    }
+}
+
+impl<'de> Visitor<'de> for Node<'_> {
+    type Value = Value;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a mapping, list, string, boolean or 64-bit number, without a tag")
+    }
+
+    fn visit_unit<E: Error>(self) -> Result<Value, E> {
+        self.enter(0).map(|()| Value::Null)
+    }
+
+    fn visit_none<E: Error>(self) -> Result<Value, E> {
+        self.visit_unit()
+    }
+
+    fn visit_bool<E: Error>(self, value: bool) -> Result<Value, E> {
+        self.enter(0).map(|()| value.into())
+    }
+
+    fn visit_u64<E: Error>(self, value: u64) -> Result<Value, E> {
+        self.enter(0).map(|()| value.into())
+    }
+
+    fn visit_i64<E: Error>(self, value: i64) -> Result<Value, E> {
+        self.enter(0).map(|()| value.into())
+    }
+
+    fn visit_f64<E: Error>(self, value: f64) -> Result<Value, E> {
+        if !value.is_finite() {
+            return Err(E::custom("expected a finite number"));
+        }
+        self.enter(0).map(|()| value.into())
+    }
+
+    fn visit_str<E: Error>(self, value: &str) -> Result<Value, E> {
+        self.enter(value.len()).map(|()| value.into())
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Value, A::Error> {
+        self.enter::<A::Error>(0)?;
+        let mut values = Vec::new();
+        loop {
+            let item = self.child(format!("{}[{}]", self.path, values.len()));
+            let Some(value) = items.next_element_seed(item)? else { return Ok(values.into()) };
+            values.push(value);
+        }
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Value, A::Error> {
+        self.enter::<A::Error>(0)?;
+        let mut members: Map<String, Value> = Map::new();
+        while let Some(name) = entries.next_key_seed(Key { parent: &self, seen: &members })? {
+            let value = entries.next_value_seed(self.child(format!("{}.{name}", self.path)))?;
+            members.insert(name, value);
+        }
+        // YAML's merge key adds the members of other mappings.
+        let merged = match members.remove("<<") {
+            Some(Value::Array(all)) => all,
+            other => Vec::from_iter(other),
+        };
+        for mapping in merged {
+            let Value::Object(mapping) = mapping else {
+                return Err(A::Error::custom("`<<` takes a mapping or a list of mappings"));
+            };
+            for (name, value) in mapping {
+                members.entry(name).or_insert(value);
+            }
+        }
+        Ok(Value::Object(members))
+    }
+}
+
+/// Maximum length of a key in bytes. It bounds the length of paths.
+const KEY_MAX: usize = 255;
+
+struct Key<'a, 'b> {
+    parent: &'a Node<'b>,
+    seen: &'a Map<String, Value>,
+}
+
+impl<'de> DeserializeSeed<'de> for Key<'_, '_> {
+    type Value = String;
+
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<String, D::Error> {
+        deserializer.deserialize_str(self)
+    }
+}
+
+impl Visitor<'_> for Key<'_, '_> {
+    type Value = String;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a field name")
+    }
+
+    fn visit_str<E: Error>(self, name: &str) -> Result<String, E> {
+        if name.len() > KEY_MAX {
+            return Err(E::custom(format!("a field name is longer than {KEY_MAX} bytes")));
+        }
+        if self.seen.contains_key(name) {
+            let hint = if name == "kind" { "; separate objects with `---`" } else { "" };
+            return Err(E::custom(format!("the field `{name}` is given twice{hint}")));
+        }
+        let member = self.parent.child(format!("{}.{name}", self.parent.path));
+        member.enter(name.len()).map(|()| name.to_owned())
+    }
+}

@@ -1,0 +1,113 @@
+//! `berth run`, `get`, `describe` and `events` on a cell with the simulated hypervisor.
+
+use berth_tests::cell::Cell;
+use berth_tests::claims::{Claims, claim, independently};
+use berth_tests::command_line;
+use berth_tests::docker::Outcome;
+use serde_json::Value;
+
+#[test]
+fn cli_runs_containers_and_filters_lists_and_events() {
+    let _claims = Claims::begin();
+    let options = ["--hypervisor", "simulated", "--isolation", "processes", "--spares", "0"];
+    let cell = Cell::up_with("cm", 28700, &options);
+    cell.docker(1).load(&["busybox"]);
+    berth(&cell, "create --endpoint default --name vm-100 -m 64m busybox forever");
+    berth(&cell, "run -d --name vm-10 -m 64m --host h1 busybox forever");
+    berth(&cell, "run -d --name vm-2 -m 64m --host h2 busybox forever");
+
+    independently(|| check_lists(&cell));
+    independently(|| check_events(&cell));
+    independently(|| check_run_settings(&cell));
+    independently(|| check_apply(&cell));
+}
+
+fn check_lists(cell: &Cell) {
+    claim("lists are in natural order, and filters select objects");
+    assert_eq!(names(cell, "get vms"), ["vm-2", "vm-10", "vm-100"]);
+    assert_eq!(names(cell, "get vms --state running"), ["vm-2", "vm-10"]);
+    assert_eq!(names(cell, "get vms --state running --host h1"), ["vm-10"]);
+    assert_eq!(names(cell, "get vms --endpoint default --search M-10"), ["vm-10", "vm-100"]);
+    assert_eq!(names(cell, "get hosts --condition connected"), ["h1", "h2", "h3"]);
+
+    claim("a limit selects the first names, and stderr reports the others");
+    assert_eq!(names(cell, "get vms --limit 2"), ["vm-2", "vm-10"]);
+    assert!(run(cell, "get vms --limit 2").stderr.contains("more objects exist"));
+    assert_eq!(run(cell, "get vms --limit 3").stderr, "");
+
+    claim("a filter that the kind lacks is refused by name");
+    let refused = run(cell, "get images --host h1");
+    assert_eq!(refused.code, Some(1), "{refused:?}");
+    assert!(refused.stderr.contains("--host does not apply to images"), "{refused:?}");
+}
+
+fn check_events(cell: &Cell) {
+    let events = |flags: &str| -> Vec<Value> {
+        let lines = berth(cell, &format!("events -o json {flags}"));
+        lines.lines().map(|line| serde_json::from_str(line).expect("an event")).collect()
+    };
+    claim("events are filtered by object and by kind");
+    let all = events("--object vm-2");
+    assert!(all.len() > 2 && all.iter().all(|event| event["name"] == "vm-2"), "{all:?}");
+    let hosts = events("--kind host");
+    assert!(!hosts.is_empty() && hosts.iter().all(|event| event["kind"] == "host"), "{hosts:?}");
+
+    claim("--tail selects the newest events, and --limit the oldest");
+    assert_eq!(events("--object vm-2 --tail 2"), all[all.len() - 2..]);
+    assert_eq!(events("--object vm-2 --limit 2"), all[..2]);
+    assert!(run(cell, "events --limit 1").stderr.contains("more events exist"));
+}
+
+fn check_run_settings(cell: &Cell) {
+    claim("run -d creates a missing volume, mounts it and publishes a port");
+    let flags = "--name web -m 64m -v data:/data:ro -p 127.0.0.1:28790:80 --restart on-failure:3";
+    let id = berth(cell, &format!("run -d {flags} busybox forever"));
+    let vm = command_line::json(cell, 1, &["get", "vm", "web"]);
+    assert_eq!(vm["id"], id.as_str(), "{vm}");
+    assert_eq!(vm["endpoint"], "default", "{vm}");
+    assert_eq!(vm["state"]["phase"], "running", "{vm}");
+    assert_eq!(vm["ports"][0], "127.0.0.1:28790->80/tcp", "{vm}");
+    assert_eq!(names(cell, "get volumes --search data"), ["data"]);
+
+    claim("describe shows the mount and the restart policy");
+    let description = berth(cell, "describe vm web");
+    for setting in ["data:/data:ro", "on-failure:3"] {
+        assert!(description.contains(setting), "{description}");
+    }
+}
+
+fn check_apply(cell: &Cell) {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let apply = |text: &str, flags: &str| {
+        std::fs::write(directory.path().join("cell.yaml"), text).expect("a writable directory");
+        run(cell, &format!("apply -f {}{flags}", directory.path().display()))
+    };
+    let team = "\u{feff}---\r\nkind: endpoint\r\nname: team\r\nquota:\r\n  container_vms: 5\r\n";
+    claim("a dry run prints a diff, and a second apply changes nothing");
+    let diff = apply(team, " --dry-run").expect_success("apply");
+    assert!(diff.contains("+ quota.container_vms: 5"), "{diff}");
+    assert!(apply(team, "").expect_success("apply").contains("create endpoint team"));
+    assert_eq!(apply(team, "").expect_success("apply"), "0 changed, 1 unchanged");
+
+    claim("an error names the file, line and field");
+    let refused = apply(&team.replace('5', "-5"), "");
+    assert!(refused.stderr.contains("cell.yaml:5: quota.container_vms: "), "{refused:?}");
+
+    claim("an export applies without changes");
+    let report = apply(&berth(cell, "export"), " --prune").expect_success("apply");
+    assert!(report.starts_with("0 changed"), "{report}");
+}
+
+fn run(cell: &Cell, line: &str) -> Outcome {
+    command_line::run(cell, 1, &line.split(' ').collect::<Vec<_>>())
+}
+
+fn berth(cell: &Cell, line: &str) -> String {
+    run(cell, line).expect_success(line)
+}
+
+fn names(cell: &Cell, line: &str) -> Vec<String> {
+    let list = command_line::json(cell, 1, &line.split(' ').collect::<Vec<_>>());
+    let name = |item: &Value| item["name"].as_str().expect("a name").to_owned();
+    list.as_array().expect("a list").iter().map(name).collect()
+}
