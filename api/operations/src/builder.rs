@@ -128,7 +128,7 @@ impl Builder {
     /// Returns a tar archive of a small file in the builder.
     pub async fn pack(&self, path: String) -> Result<Vec<u8>, OperationError> {
         let stream = self.open(GuestOperation::Pack { path }).await?;
-        crate::files::store::exchange(stream, futures_util::stream::empty()).await
+        crate::containers::files::store::exchange(stream, futures_util::stream::empty()).await
     }
 
     async fn open(&self, operation: GuestOperation) -> Result<NodeStream, OperationError> {
@@ -196,7 +196,7 @@ where
 }
 
 async fn create(context: &Context, view: &View) -> Result<(), OperationError> {
-    crate::files::check_level(view)?;
+    crate::containers::files::check_level(view)?;
     let endpoint = view.fleet.endpoint(view.endpoint);
     let endpoint =
         endpoint.ok_or_else(|| OperationError::unavailable("the endpoint was deleted"))?;

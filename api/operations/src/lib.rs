@@ -7,7 +7,7 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | [`containers`], [`images`], [`volumes`], [`networks`], [`files`], [`builder`] | the operations |
+//! | [`containers`], [`images`], [`volumes`], [`volume_removal`], [`networks`], [`files`], [`builder`] | the operations |
 //! | [`translate`] | Docker's notation for settings, which a container stores for `docker inspect` |
 //! | [`audit`] | the audit log |
 //! | [`controllers`] | the leader's background loops |
@@ -27,7 +27,7 @@ mod context;
 pub mod controllers;
 mod error;
 pub mod event_publisher;
-pub mod files;
+
 pub mod image_prefetch;
 pub mod images;
 pub mod lease;
@@ -39,8 +39,10 @@ mod shared;
 pub mod streams;
 pub mod translate;
 mod view;
+pub mod volume_removal;
 pub mod volumes;
 
+pub use containers::files;
 pub use context::{Context, Operations, RetryKey};
 pub use error::{Cause, ErrorKind, OperationError};
 pub use shared::SharedState;

@@ -279,7 +279,7 @@ pub struct DeviceRequest {
     /// The device in the guest, such as `/dev/fuse`.
     #[schemars(length(min = 1, max = bounds::PATH_MAX), regex(pattern = bounds::PATH))]
     pub source: String,
-    /// Its path in the container. Defaults to `source`.
+    /// The path in the container. Defaults to `source`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = bounds::PATH_MAX), regex(pattern = bounds::PATH))]
     pub path: Option<String>,

@@ -13,7 +13,8 @@ use berth_api_operations::translate::fields;
 use berth_api_operations::translate::filter::Filters;
 use berth_api_operations::translate::volume::VolumeRequest;
 use berth_api_operations::translate::volume::{ANONYMOUS, DRIVER};
-use berth_api_operations::volumes::{self, create, remove, sizes};
+use berth_api_operations::volume_removal;
+use berth_api_operations::volumes::{create, remove, sizes};
 use berth_model::files::FILES_VOLUME;
 use berth_model::stream::StreamRequest;
 use berth_model::{Bytes, DockerAction, DockerEventBody, DockerEventSubject, Volume, VolumePlace};
@@ -99,7 +100,7 @@ pub(super) async fn delete(call: &Call) -> Result<Answer, DockerError> {
         false => Err(no_such_volume(&call.name)),
     };
     let Some(volume) = view.fleet.volume_named(view.endpoint, &call.name) else { return missing() };
-    match volumes::delete(call, &view, volume).await? {
+    match volume_removal::delete(call, &view, volume).await? {
         true => Ok(answer::empty(StatusCode::NO_CONTENT)),
         false => missing(),
     }

@@ -2,13 +2,13 @@
 //! waits until a datastore is chosen or the placement is refused.
 
 use super::reservation;
+use crate::containers::mounting::{ImageVolumes, MountPlan};
 use crate::networks::attaching;
 use crate::outcome::{self, CreateOutcome};
 use crate::translate::container::request::CreateRequest;
 use crate::translate::container::spec::{self, DiskSize, PlacementScope};
 use crate::translate::image::platform;
 use crate::translate::name;
-use crate::volumes::mounting::{ImageVolumes, MountPlan};
 use crate::volumes::{place, sharing};
 use crate::{Context, OperationError, View};
 use berth_model::command::{CommandBody, NewContainer};

@@ -5,7 +5,7 @@
 //! are then extracted into that volume. Compose writes inline configs and secrets in this way.
 
 use super::guest_operations;
-use crate::files::{self, store};
+use crate::containers::files::{self, store};
 use crate::streams::NodeStream;
 use crate::{Context, OperationError, Target};
 use berth_model::container::guest_operation::{

@@ -1,7 +1,7 @@
 //! Starts, stops, restarts and removes containers: commits the desired state, then waits until that
 //! state is reached.
 
-use crate::files;
+use crate::containers::files;
 use crate::outcome::{self, StartOutcome};
 use crate::relocation::StartTurn;
 use crate::translate::container::{self};

@@ -11,59 +11,20 @@
 //! mounts the volume creates its disk.
 
 pub mod create;
-pub mod mounting;
 pub mod place;
 pub mod sharing;
 
 use crate::controllers::host_on;
 use crate::streams::StreamChunk;
-use crate::{Context, OperationError, View};
+use crate::{Context, View};
 use berth_model::command::CommandBody;
-use berth_model::files::FILES_VOLUME;
 use berth_model::stream::{StreamRequest, VolumeStreamRequest};
 use berth_model::{
-    Bytes, ContainerSpec, DatastoreId, Epoch, Rejection, Volume, VolumeId, VolumePlace, VolumeState,
+    Bytes, ContainerSpec, DatastoreId, Epoch, Volume, VolumeId, VolumePlace, VolumeState,
 };
 use berth_scheduler::{Fleet, SubmitError};
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
-
-/// The step of a request that removes a volume; see [`Context::submit_step`].
-pub const REMOVE_STEP: &str = "remove volume";
-
-/// Removes a volume with its data, unless it is in use. Returns false if it is already gone.
-pub async fn delete(
-    context: &Context,
-    view: &View,
-    volume: &Volume,
-) -> Result<bool, OperationError> {
-    let is_files = view.fleet.files_volume(view.endpoint).is_some_and(|it| it.id == volume.id);
-    let has_copies =
-        |vm: &&berth_model::ContainerVm| vm.spec.file_copies().any(|it| !it.is_time_zone());
-    if is_files && let Some(vm) = view.containers().find(has_copies) {
-        let (name, id) = (&volume.name, vm.id);
-        return Err(OperationError::conflict(format!("remove {name}: volume is in use - [{id}]")));
-    }
-    if volume.name == FILES_VOLUME && view.fleet.volume_users(volume.id).next().is_none() {
-        super::files::check_empty(context, view, volume).await?;
-    }
-    let command = CommandBody::RemoveVolume { id: volume.id, keep: false };
-    let removed = context.submit_step(view.endpoint, REMOVE_STEP, None, command).await;
-    context.operations.controllers.removals.notify_one();
-    match removed.map(drop) {
-        Ok(()) => Ok(true),
-        Err(SubmitError::Rejected(Rejection::NoSuchVolume(_))) => Ok(false),
-        Err(in_use @ SubmitError::Rejected(Rejection::InUse { .. })) => {
-            let fleet = context.newest();
-            let users = fleet.volume_users(volume.id).map(|vm| vm.id.to_string());
-            let users = users.collect::<Vec<_>>().join(", ");
-            let name = &volume.name;
-            let message = format!("remove {name}: volume is in use - [{users}]");
-            Err(OperationError { message, ..in_use.into() })
-        }
-        Err(error) => Err(error.into()),
-    }
-}
 
 /// Removes a container's anonymous volumes, unless other containers use them. Remaining volumes are
 /// left for `docker volume prune`.
@@ -77,7 +38,7 @@ pub async fn remove_anonymous(context: &Context, view: &View, spec: &ContainerSp
 
 /// Removes a volume as implicit clean-up. Failures are not returned, because no client requested
 /// the removal.
-async fn remove_unused(context: &Context, view: &View, id: VolumeId) {
+pub(crate) async fn remove_unused(context: &Context, view: &View, id: VolumeId) {
     match remove(context, view, id).await {
         Ok(()) | Err(SubmitError::Rejected(_)) => {}
         Err(error) => tracing::warn!(%error, volume = %id, "cannot remove an unused volume"),

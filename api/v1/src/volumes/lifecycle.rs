@@ -14,7 +14,8 @@ use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
 use berth_api_operations::access::RequiredAccess;
 use berth_api_operations::translate::volume::VolumeRequest;
-use berth_api_operations::volumes::{self, REMOVE_STEP, create};
+use berth_api_operations::volume_removal::{self, REMOVE_STEP};
+use berth_api_operations::volumes::create;
 use berth_model::Access;
 use berth_model::shared_volume::SHARED_OPTION;
 use berth_model::view::{NewVolumeRequest, bounds};
@@ -96,7 +97,9 @@ async fn delete(call: Call) -> Result<HttpResponse, Problem> {
     let found = fleet.volume_named(owner, name).or_else(by_id);
     let found = found.ok_or_else(|| Problem::not_found(format!("no volume `{name}`")));
     if let Some(volume) = write.unless_already_removed(&fleet, REMOVE_STEP, found)? {
-        volumes::delete(&context, &view, volume).await.map_err(|error| call.problem(error))?;
+        volume_removal::delete(&context, &view, volume)
+            .await
+            .map_err(|error| call.problem(error))?;
     }
     Ok(HttpResponse::NoContent().finish())
 }

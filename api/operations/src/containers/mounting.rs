@@ -10,14 +10,14 @@
 //! Guarantees: if the create fails, the anonymous volumes created for it are removed. Named volumes
 //! remain, as with Docker Engine.
 
-use super::create::{self, PlannedVolume};
-use super::{place, remove_unused};
-use crate::files::binds;
+use crate::containers::files::binds;
 use crate::translate::container::devices;
 use crate::translate::container::request::CreateRequest;
 use crate::translate::volume::mounts::{self, VolumeMountRequest};
 use crate::translate::volume::{VolumeSettings, check_driver};
 use crate::translate::{Invalid, cluster};
+use crate::volumes::create::{self, PlannedVolume};
+use crate::volumes::{place, remove_unused};
 use crate::{Context, OperationError, View};
 use berth_model::container::NetworkMode;
 use berth_model::shared_volume::has_shared_option;

@@ -6,10 +6,9 @@ pub mod binds;
 mod copies;
 pub mod store;
 
-use super::containers::download;
-use super::containers::download::Chunks;
-use super::volumes::create;
+use super::download::{self, Chunks};
 use crate::translate::volume::VolumeRequest;
+use crate::volumes::create;
 use crate::{Context, OperationError, View};
 use berth_model::files::{FILES_VOLUME, OFFLINE_COPIES_LABEL, PushReport, StoreRequest, overlap};
 use berth_model::shared_volume::SHARED_OPTION;
