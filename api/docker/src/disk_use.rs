@@ -1,5 +1,4 @@
-//! `docker system df`, and the sizes of writable layers. The hosts that can access the disks report
-//! the sizes of layers and volumes.
+//! `docker system df`, and the sizes in container lists.
 
 use super::answer::{self, Answer};
 use super::call::Call;
@@ -8,62 +7,16 @@ use super::error::DockerError;
 use super::volumes;
 use berth_api_operations::View;
 use berth_api_operations::clock;
-use berth_api_operations::containers::logs;
-use berth_api_operations::streams::StreamChunk;
+use berth_api_operations::containers::sizes::{Sizes, sizes};
 use berth_api_operations::translate::container::listing;
-
 use berth_api_operations::translate::image;
-use berth_model::stream::StreamRequest;
-use berth_model::{Bytes, ContainerId, ContainerVm, DatastoreId, HostId, Volume};
-use futures_util::future::join_all;
+use berth_model::{ContainerVm, Volume};
 use hyper::StatusCode;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
 /// Valid values of the `type` query parameter.
 const TYPES: [&str; 4] = ["container", "image", "volume", "build-cache"];
-/// Maximum number of containers in one disk usage request to a host.
-const BATCH_MAX: usize = 4096;
-
-/// Size of each container's writable layer. Containers whose size no host could report are omitted.
-pub(super) type Sizes = BTreeMap<ContainerId, Bytes>;
-
-pub(super) async fn sizes<'a>(
-    call: &Call,
-    view: &View,
-    vms: impl Iterator<Item = &'a ContainerVm>,
-) -> Sizes {
-    let mut sizes = Sizes::new();
-    let mut by_host: BTreeMap<(HostId, DatastoreId), Vec<ContainerId>> = BTreeMap::new();
-    for vm in vms {
-        if vm.epoch.0 == 0 && !vm.visited {
-            sizes.insert(vm.id, Bytes::ZERO);
-        } else if let Ok((host, datastore)) = logs::source(&view.fleet, vm) {
-            by_host.entry((host.id, datastore)).or_default().push(vm.id);
-        }
-    }
-    let requests = by_host.into_iter().flat_map(|((host, datastore), containers)| {
-        let batches: Vec<Vec<ContainerId>> =
-            containers.chunks(BATCH_MAX).map(<[_]>::to_vec).collect();
-        batches.into_iter().map(move |containers| (host, datastore, containers))
-    });
-    let responses = requests.map(|(host, datastore, containers)| async move {
-        let host = view.fleet.host(host)?;
-        let request = StreamRequest::DiskUse { datastore, containers: containers.clone() };
-        match call.operations.streams.ask(host, request).await {
-            Ok(Some(StreamChunk::DiskUse(sizes))) => Some((containers, sizes)),
-            Ok(_) => None,
-            Err(error) => {
-                tracing::warn!(%error, "cannot get the disk usage of containers from a host");
-                None
-            }
-        }
-    });
-    for (containers, found) in join_all(responses).await.into_iter().flatten() {
-        sizes.extend(containers.into_iter().zip(found));
-    }
-    sizes
-}
 
 pub(super) async fn show(call: &Call) -> Result<Answer, DockerError> {
     let requested = call.query.all("type");

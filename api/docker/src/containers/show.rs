@@ -6,6 +6,7 @@ use crate::disk_use;
 use crate::error::DockerError;
 use berth_api_operations::View;
 use berth_api_operations::clock;
+use berth_api_operations::containers::sizes::{Sizes, sizes};
 use berth_api_operations::streams::StreamChunk;
 use berth_api_operations::translate::cluster_reason::cluster_reason;
 use berth_api_operations::translate::container::InspectContext;
@@ -46,7 +47,7 @@ pub async fn inspect(call: &Call) -> Result<Answer, DockerError> {
         body["Berth"]["DeltaReplaced"] = text;
     }
     if call.query.truth("size") {
-        let sizes = disk_use::sizes(call, &view, std::iter::once(vm)).await;
+        let sizes = sizes(call, &view, std::iter::once(vm)).await;
         disk_use::add_sizes(&mut body, &view, vm, &sizes);
     }
     Ok(answer::json(StatusCode::OK, &body))
@@ -123,9 +124,9 @@ pub async fn list(call: &Call) -> Result<Answer, DockerError> {
     match selected {
         Ok(selected) => {
             let sizes = if call.query.truth("size") {
-                disk_use::sizes(call, &view, selected.iter().copied()).await
+                sizes(call, &view, selected.iter().copied()).await
             } else {
-                disk_use::Sizes::new()
+                Sizes::new()
             };
             let lines = selected.iter().map(|vm| {
                 let mut line = listing::summary(vm, &inspect_context(&view, vm), now);

@@ -1,5 +1,4 @@
-//! `docker login`, `docker search`, manifest lookups, and the check of which registries an endpoint
-//! may use.
+//! `docker login`, `docker search`, manifest lookups, and the headers with registry credentials.
 
 use crate::answer::{self, Answer};
 use crate::call::Call;
@@ -7,12 +6,9 @@ use crate::error::DockerError;
 use base64::Engine as _;
 use base64::alphabet::{STANDARD, URL_SAFE};
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
-use berth_api_operations::images::{check_allowed, host_on, image_store};
-use berth_api_operations::streams::{StreamChunk, StreamError};
-use berth_api_operations::translate::image::reference::{self, Reference};
+use berth_api_operations::images::registry;
 use berth_api_operations::translate::image::search;
-use berth_model::image::registry::{Credentials, PullSelector, Repository, SearchOrder};
-use berth_model::stream::StreamRequest;
+use berth_model::image::registry::{Credentials, SearchOrder};
 use hyper::StatusCode;
 use hyper::header::{HeaderName, HeaderValue};
 use serde_json::{Map, Value, json};
@@ -105,38 +101,13 @@ pub async fn login(mut call: Call) -> Result<Answer, DockerError> {
     let body = call.body(BODY_MAX).await?;
     let auth = AuthConfig::read(&body)
         .ok_or_else(|| DockerError::bad("the request body is not a JSON authentication object"))?;
-    let registry = server(&auth.server_address);
-    check_allowed(&call.registries().await?, &registry)?;
-    let (path, name, credentials) = (String::new(), String::new(), auth.credentials());
-    let repository = Repository { registry: registry.clone(), path, name };
-    let request = StreamRequest::AskRegistry { repository, wanted: None, credentials };
-    query_registry(&call, &registry, request).await?;
+    registry::login(&call, &server(&auth.server_address), auth.credentials()).await?;
     let response = json!({"Status": "Login Succeeded", "IdentityToken": ""});
     Ok(answer::json(StatusCode::OK, &response))
 }
 
 pub async fn distribution(call: &Call) -> Result<Answer, DockerError> {
-    let (name, selector) = match reference::parse(&call.name)? {
-        Reference::Tag(found) => {
-            let (name, tag) = found.rsplit_once(':').unwrap_or((&found, "latest"));
-            (name.to_owned(), PullSelector::Tag(tag.to_owned()))
-        }
-        Reference::Digest(found) => {
-            let (name, digest) = found.split_once('@').unwrap_or_default();
-            let digest = digest.parse().map_err(|_| DockerError::bad("invalid digest"))?;
-            (name.to_owned(), PullSelector::Digest(digest))
-        }
-        Reference::Id(_) => return Err(DockerError::bad("unknown image reference format")),
-    };
-    let repository = reference::repository(&name);
-    let registry = repository.registry.clone();
-    check_allowed(&call.registries().await?, &registry)?;
-    let (selector, credentials) = (Some(selector), credentials(call)?);
-    let request = StreamRequest::AskRegistry { repository, wanted: selector, credentials };
-    let Some(StreamChunk::Distribution(found)) = query_registry(call, &registry, request).await?
-    else {
-        return Err(DockerError::internal("the node returned no result from the registry"));
-    };
+    let found = registry::distribution(call, &call.name, credentials(call)?).await?;
     let platforms = found.platforms.iter().map(|platform| {
         let mut entry = json!({"architecture": platform.architecture, "os": platform.os});
         if !platform.variant.is_empty() {
@@ -159,35 +130,10 @@ pub async fn search(call: &Call) -> Result<Answer, DockerError> {
     let filters = search::SearchFilters::read(call.query.text("filters"))?;
     let limit = search::limit(call.query.number("limit")?)?;
     let (registry, term) = search::split_term(call.query.text("term"))?;
-    check_allowed(&call.registries().await?, &registry)?;
     // Ignore malformed registry credentials, as `docker pull` does.
     let credentials = credentials(call).unwrap_or_default();
-    let order = SearchOrder { registry: registry.clone(), term, limit, credentials };
-    let request = StreamRequest::SearchRegistry(order);
-    let Some(StreamChunk::Found(found)) = query_registry(call, &registry, request).await? else {
-        return Err(DockerError::internal("the node returned no search results"));
-    };
+    let found = registry::search(call, SearchOrder { registry, term, limit, credentials }).await?;
     Ok(answer::json(StatusCode::OK, &filters.show(&found)))
-}
-
-/// Asks a node to query `registry`, and returns the result.
-async fn query_registry(
-    call: &Call,
-    registry: &str,
-    request: StreamRequest,
-) -> Result<Option<StreamChunk>, DockerError> {
-    let view = call.view().await?;
-    let host = host_on(&view.fleet, &[image_store(&view)?], registry)?;
-    let (_open, mut receiver) = call.operations.streams.open(host, request).await?.split();
-    let mut found = None;
-    loop {
-        match receiver.next().await {
-            Ok(Some(chunk)) => found = Some(chunk),
-            Ok(None) => return Ok(found),
-            Err(error @ StreamError::Failed(_)) => return Err(DockerError::bad(error.to_string())),
-            Err(error) => return Err(error.into()),
-        }
-    }
 }
 
 /// Returns the registry host named by a `docker login` server address.
@@ -236,18 +182,6 @@ mod tests {
         assert_eq!(server(""), "docker.io");
         assert_eq!(server("127.0.0.1:5000"), "127.0.0.1:5000");
         assert_eq!(server("http://registry.example/v2/"), "registry.example");
-    }
-
-    #[test]
-    fn disallowed_registry_error_lists_allowed_registries() {
-        assert!(check_allowed(&[], "docker.io").is_ok());
-        let only = ["registry.example".to_owned()];
-        assert!(check_allowed(&only, "registry.example").is_ok());
-        let refused = check_allowed(&only, "docker.io").unwrap_err();
-        assert_eq!(refused.kind, berth_api_operations::ErrorKind::Forbidden);
-        assert!(
-            refused.message.contains("docker.io") && refused.message.contains("registry.example")
-        );
     }
 }
 

@@ -7,18 +7,18 @@ use super::call::Call;
 use super::call::created;
 use super::error::DockerError;
 use berth_api_operations::controllers::can_serve_volumes;
+use berth_api_operations::prune::{self, is_used};
 use berth_api_operations::streams::StreamError;
 use berth_api_operations::translate::container::listing;
 use berth_api_operations::translate::fields;
 use berth_api_operations::translate::filter::Filters;
+use berth_api_operations::translate::volume::DRIVER;
 use berth_api_operations::translate::volume::VolumeRequest;
-use berth_api_operations::translate::volume::{ANONYMOUS, DRIVER};
 use berth_api_operations::volume_removal;
-use berth_api_operations::volumes::{create, remove, sizes};
-use berth_model::files::FILES_VOLUME;
+use berth_api_operations::volumes::{create, sizes};
 use berth_model::stream::StreamRequest;
-use berth_model::{Bytes, DockerAction, DockerEventBody, DockerEventSubject, Volume, VolumePlace};
-use berth_scheduler::{Fleet, SubmitError};
+use berth_model::{Bytes, Volume, VolumePlace};
+use berth_scheduler::Fleet;
 use hyper::StatusCode;
 use serde_json::Map;
 use serde_json::{Value, json};
@@ -110,35 +110,8 @@ pub(super) async fn prune(call: &Call) -> Result<Answer, DockerError> {
     let filters = Filters::parse(call.query.text("filters"), &["all", "label", "label!"])?;
     // Before API 1.42, prune also removes named volumes.
     let all = filters.boolean("all")?.unwrap_or(false) || call.version.is_before(42);
-    let view = call.view().await?;
-    let is_prunable = |volume: &&Volume| {
-        (all || volume.meta.labels.contains_key(ANONYMOUS))
-            && !is_used(&view.fleet, volume)
-            && filters.pass_labels(&volume.meta.labels)
-    };
-    let volumes: Vec<&Volume> = view.fleet.volumes_of(view.endpoint).filter(is_prunable).collect();
-    let sizes = sizes(call, &view.fleet, volumes.iter().copied()).await;
-    let (mut removed, mut reclaimed) = (Vec::new(), Bytes::ZERO);
-    for volume in volumes {
-        match remove(call, &view, volume.id).await {
-            Ok(()) => {
-                removed.push(&volume.name);
-                reclaimed += sizes.get(&volume.id).copied().unwrap_or_default();
-            }
-            // Skip this volume: during the prune, a container started to use it or another request
-            // removed it.
-            Err(SubmitError::Rejected(_)) => {}
-            Err(error) => return Err(error.into()),
-        }
-    }
-    // Publish no prune event if no volume was removed. The cell may not support volumes yet, and
-    // its older replicas could not decode a volume event.
-    if !removed.is_empty() {
-        let subject = DockerEventSubject::Volume { name: String::new() };
-        let event = DockerEventBody { subject, deed: DockerAction::Pruned { reclaimed } };
-        call.operations.event_publisher.publish_and_wait(&call.caller, view.endpoint, event).await;
-    }
-    let body = json!({"VolumesDeleted": removed, "SpaceReclaimed": reclaimed.0});
+    let pruned = prune::volumes(call, &filters, all).await?;
+    let body = json!({"VolumesDeleted": pruned.removed, "SpaceReclaimed": pruned.reclaimed.0});
     Ok(answer::json(StatusCode::OK, &body))
 }
 
@@ -155,12 +128,6 @@ async fn nfs_server(call: &Call, fleet: &Fleet, server: Ipv4Addr) -> Option<&'st
             None
         }
     }
-}
-
-/// Whether a volume is in use. The volume of pushed files always counts as used, because on Docker
-/// Engine the sources of bind mounts are not volumes and are never pruned.
-fn is_used(fleet: &Fleet, volume: &Volume) -> bool {
-    volume.name == FILES_VOLUME || fleet.volume_users(volume.id).next().is_some()
 }
 
 fn no_such_volume(name: &str) -> DockerError {

@@ -2,6 +2,7 @@
 
 pub mod archive;
 pub mod change;
+pub mod commit;
 pub mod compression;
 pub mod create;
 pub mod download;
@@ -17,3 +18,4 @@ mod offline_copy;
 pub mod output;
 pub mod reservation;
 pub mod run;
+pub mod sizes;

@@ -10,8 +10,11 @@
 //! Guarantees: an endpoint sees only its own images, although their data is shared. An image is
 //! recorded only after a node has reported it complete.
 
+pub mod add_layer;
 pub mod load;
 pub mod pull;
+pub mod push;
+pub mod registry;
 pub mod remove;
 pub mod save;
 
@@ -137,4 +140,21 @@ pub fn check_allowed(allowed: &[String], registry: &str) -> Result<(), Operation
         "registry {registry} is not allowed on this endpoint; allowed registries: {}",
         allowed.join(", ")
     )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn disallowed_registry_error_lists_allowed_registries() {
+        assert!(check_allowed(&[], "docker.io").is_ok());
+        let only = ["registry.example".to_owned()];
+        assert!(check_allowed(&only, "registry.example").is_ok());
+        let refused = check_allowed(&only, "docker.io").unwrap_err();
+        assert_eq!(refused.kind, crate::ErrorKind::Forbidden);
+        assert!(
+            refused.message.contains("docker.io") && refused.message.contains("registry.example")
+        );
+    }
 }
