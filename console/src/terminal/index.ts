@@ -41,6 +41,7 @@ export function open(parent: HTMLElement, options: Options): () => void {
   terminal.open(parent);
   fit.fit();
   terminal.focus();
+  parent.scrollIntoView({ block: "nearest" });
   const observer = new ResizeObserver(() => fit.fit());
   observer.observe(parent);
   const disconnect = connect(terminal, options);
