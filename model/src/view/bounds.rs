@@ -29,7 +29,9 @@ pub const IMAGE: &str = "^(sha256:[0-9a-f]{1,64}|[a-z0-9]+([._-][a-z0-9]+)*(:[0-
                          (@sha256:[0-9a-f]{64})?)$";
 pub const IMAGE_MAX: u32 = 512;
 /// Pattern for a command argument: any string without a NUL, at which the kernel would truncate it.
-pub const WORD: &str = "^[^\\u0000]*$";
+/// The group keeps Schemathesis from merging [`ARGUMENT_MAX`] into the pattern as a repetition
+/// count, which takes seconds to compile.
+pub const WORD: &str = "^([^\\u0000]+)?$";
 /// Maximum length of the value of a volume's label.
 pub const WORD_MAX: u32 = 8192;
 /// Maximum length of an argument or environment variable. With its NUL, that is Linux's 128 KiB.
@@ -61,7 +63,7 @@ pub const HEALTH_MS_MAX: u64 = 366 * 86_400_000;
 /// Maximum length of a registry's password or token.
 pub const SECRET_MAX: u32 = 16 << 10;
 /// Pattern for an environment variable: `NAME=value`, or `NAME` to unset an image's variable.
-pub const VARIABLE: &str = "^[^=\\u0000][^\\u0000]*$";
+pub const VARIABLE: &str = "^([^=\\u0000][^\\u0000]*)$";
 pub const PATH: &str = "^/[^\\u0000]*$";
 pub const PATH_MAX: u32 = 4096;
 pub const USER: &str = "^[A-Za-z0-9_][A-Za-z0-9_.-]*(:[A-Za-z0-9_][A-Za-z0-9_.-]*)?$";
