@@ -7,7 +7,7 @@ use crate::containers::show::inspect_context;
 use crate::error::DockerError;
 use crate::upload::unreadable;
 use berth_api_operations::clock;
-use berth_api_operations::containers::commit::{self, Commit};
+use berth_api_operations::images::commit::{self, Commit};
 use berth_api_operations::images::{add_layer, format_id};
 use berth_api_operations::translate::container;
 use berth_api_operations::translate::container::request::CreateRequest;

@@ -2,7 +2,6 @@
 
 pub mod archive;
 pub mod change;
-pub mod commit;
 pub mod compression;
 pub mod create;
 pub mod download;

@@ -35,7 +35,7 @@ pub async fn import(
 }
 
 /// Streams the layer to the node and waits for the resulting image.
-pub(crate) async fn build_image(
+pub(super) async fn build_image(
     committer: &Committer,
     host: &Host,
     recipe: ImageRecipe,

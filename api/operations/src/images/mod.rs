@@ -11,6 +11,7 @@
 //! recorded only after a node has reported it complete.
 
 pub mod add_layer;
+pub mod commit;
 pub mod load;
 pub mod pull;
 pub mod push;

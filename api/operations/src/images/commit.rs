@@ -1,8 +1,8 @@
 //! Creates an image from the changes in a container's file system.
 
-use super::guest_operations;
-use crate::images::add_layer::build_image;
-use crate::images::{Committer, datastore_of, host_on};
+use super::add_layer::build_image;
+use super::{Committer, datastore_of, host_on};
+use crate::containers::guest_operations;
 use crate::streams::{StreamChunk, StreamReceiver, StreamSender};
 use crate::translate::image::image_config::{self, ImageMetadata};
 use crate::{Context, OperationError, Target};
