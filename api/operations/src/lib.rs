@@ -7,7 +7,7 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | [`containers`], [`images`], [`volumes`], [`volume_removal`], [`networks`], [`files`], [`builder`] | the operations |
+//! | [`containers`], [`images`], [`volumes`], [`volume_removal`], [`networks`], [`prune`], [`builder`] | the operations |
 //! | [`translate`] | Docker's notation for settings, which a container stores for `docker inspect` |
 //! | [`audit`] | the audit log |
 //! | [`controllers`] | the leader's background loops |
