@@ -98,6 +98,8 @@ fn invalid_input_names_the_field_and_changes_nothing() {
             ("volume_stores[0].datastore", json!("absent"), 404),
             ("container_networks[0].gateway", json!("10.8.0.1"), 409),
             ("rules[1].endpoint", json!("absent"), 404),
+            ("container_networks[0].name", json!("bridge"), 409),
+            ("volume_stores[0].name", json!("x".repeat(65)), 409),
         ];
         for (at, value, status) in cases {
             let mut body = settings();
@@ -172,6 +174,24 @@ fn prune_removes_only_objects_that_an_apply_created() {
         http::delete(cell.api, &format!("/v1/{store}")).await.expect(204);
         assert_eq!(changes(&apply(&cell, "?prune", &rest).await).len(), 9);
         assert_eq!(get(&cell, "settings").await, before);
+    });
+}
+
+#[test]
+fn prune_refuses_a_cluster_that_a_rule_or_default_store_names() {
+    with_networks(1, |cell| async move {
+        apply(&cell, "", &json!({"clusters": [{"name": "edge"}]})).await.expect(200);
+        let rest = json!({"endpoints": [{"name": "default"}]});
+        let users = [
+            ("rules/near", json!({"rule": {"kind": "hosts", "clusters": ["edge"]}})),
+            ("endpoints/default/volume-stores/default.edge", json!({"datastore": "shared"})),
+        ];
+        for (path, body) in users {
+            assert!(put(&cell, path, &body).await.status < 300);
+            apply(&cell, "?prune", &rest).await.expect_text(409, "names it");
+            http::delete(cell.api, &format!("/v1/{path}")).await.expect(204);
+        }
+        assert_eq!(changes(&apply(&cell, "?prune", &rest).await), ["remove cluster edge"]);
     });
 }
 

@@ -81,7 +81,15 @@ fn faulty_datastore_raises_alarm_and_is_avoided_until_restored_or_forgotten() {
     let refused = command_line::run(&cell, 1, &FORGET);
     assert!(refused.stderr.contains("volume store default"), "{refused:?}");
     command_line::ok(&cell, 1, &["volume-store", "delete", "default", "--endpoint", "default"]);
+    command_line::ok(&cell, 1, &["rule", "create", "r", "--select", "a=b", "datastores", SHARED]);
     command_line::ok(&cell, 1, &FORGET);
     let left = command_line::json(&cell, 1, &["get", "datastores"]);
     assert!(!left.to_string().contains("\"shared\""), "{left}");
+
+    claim("the export applies without changes, although a rule had the forgotten datastore");
+    let file = tempfile::NamedTempFile::new().expect("a temporary file");
+    std::fs::write(&file, command_line::ok(&cell, 1, &["export"])).expect("a writable file");
+    let path = file.path().to_str().expect("a text path");
+    let report = command_line::ok(&cell, 1, &["apply", "-f", path]);
+    assert!(report.starts_with("0 changed"), "{report}");
 }

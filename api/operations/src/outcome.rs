@@ -63,6 +63,10 @@ fn id_and_name<'a>(fleet: &'a Fleet, rejection: &Rejection) -> Option<(String, &
         Some((host.to_string(), fleet.host(*host)?.facts.name.as_str()))
     } else if let Rejection::Overtaken { cluster } = rejection {
         Some((cluster.to_string(), fleet.cluster(*cluster)?.name.as_str()))
+    } else if let Rejection::Invalid { what, value, .. } = rejection
+        && what == "failover host"
+    {
+        Some((value.clone(), fleet.host(value.parse().ok()?)?.facts.name.as_str()))
     } else if let Rejection::GangBroken(cause) = rejection {
         id_and_name(fleet, cause)
     } else {

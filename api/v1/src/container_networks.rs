@@ -242,7 +242,7 @@ pub fn new_network(
     if network::is_predefined(name) {
         let detail =
             format!("the network name {name} is predefined in every endpoint; choose another name");
-        return Err(Problem::new(ProblemKind::Contradiction, detail));
+        return Err(Problem::new(ProblemKind::Contradiction, detail).at("name"));
     }
     if body.dhcp && body.range.is_some() {
         let detail = "range: cannot be combined with dhcp; omit one of them";

@@ -278,7 +278,7 @@ pub fn check_name(name: &str) -> Result<(), Problem> {
     }
     let detail =
         format!("the name `{SYSTEM_ENDPOINT}` is reserved for the cell itself; choose another");
-    Err(Problem::new(ProblemKind::NameTaken, detail))
+    Err(Problem::new(ProblemKind::NameTaken, detail).at("name"))
 }
 
 async fn put(call: Call) -> Result<HttpResponse, Problem> {

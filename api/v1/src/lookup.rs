@@ -282,3 +282,10 @@ pub fn image<'a>(
         )),
     }
 }
+
+/// Returns `id` if the rule already has it. A rule shows a forgotten datastore by its id, and
+/// dropping the last datastore from a rule would select all of them.
+pub fn datastore_of_rule(rule: &Rule, id: &str) -> Option<berth_model::DatastoreId> {
+    let berth_model::RuleKind::Datastores { within, .. } = &rule.spec.kind else { return None };
+    id.parse().ok().filter(|id| within.ids.contains(id))
+}

@@ -278,7 +278,10 @@ async fn put(call: Call) -> Result<HttpResponse, Problem> {
     }
     let (id, owner) = (rule.id, rule.meta.endpoint);
     let condition = condition(&call, fleet, Subject::Rule(id), rule.meta.modified)?;
-    let spec = show::rule_spec(select, each, weight, kind, |name| datastore(fleet, owner, name))?;
+    let named = |name: &str| {
+        lookup::datastore_of_rule(rule, name).map_or_else(|| datastore(fleet, owner, name), Ok)
+    };
+    let spec = show::rule_spec(select, each, weight, kind, named)?;
     let replace = CommandBody::ReplaceRule { id, spec };
     write.submit_if(&call.api, owner, "replace rule", condition, replace).await?;
     rule_response(&call, id, StatusCode::OK)

@@ -11,6 +11,9 @@ use serde_json::Value;
 use std::cell::{Cell, RefCell};
 use std::fmt;
 
+/// Maximum length of a pattern that an error quotes.
+const PATTERN_SHOWN_MAX: usize = 100;
+
 pub(super) enum JsonPathSegment {
     Member(String),
     Item(usize),
@@ -126,7 +129,12 @@ impl Seed<'_> {
         if let Some(pattern) = &node.pattern
             && !pattern.is_match(text)
         {
-            let what = format!("expected a string that matches {}", pattern.as_str());
+            let what = match pattern.as_str() {
+                short if short.len() <= PATTERN_SHOWN_MAX => {
+                    format!("expected a string that matches {short}")
+                }
+                _ => "invalid format; /v1/openapi.json has the pattern of this field".to_owned(),
+            };
             return Err(self.state.violation(what));
         }
         Ok(())

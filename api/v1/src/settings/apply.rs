@@ -10,7 +10,10 @@ use crate::request::WriteRequest;
 use crate::{container_networks, show, volume_schedules, volume_stores};
 use berth_model::command::CommandBody;
 use berth_model::view::{ApplyView, ContainerNetworkRequest, SYSTEM_ENDPOINT};
-use berth_model::{EndpointId, FeatureLevel, NetworkId, PortRange, Record, Setting};
+use berth_model::volume::default_store_of;
+use berth_model::{
+    ClusterId, EndpointId, FeatureLevel, NetworkId, PortRange, Record, RuleKind, Setting,
+};
 use berth_scheduler::Fleet;
 use std::collections::BTreeMap;
 
@@ -209,7 +212,14 @@ impl Apply<'_> {
                         Err(problem) if problem.kind == ProblemKind::NameTaken => {
                             return Err(problem.at("name"));
                         }
-                        Err(_) => plan.push(CommandBody::RemoveNetwork { id })?,
+                        Err(_) => {
+                            plan.push(CommandBody::RemoveNetwork { id }).map_err(|problem| {
+                                let detail = format!(
+                                    "its settings differ, so it must be replaced, but {problem}"
+                                );
+                                Problem { detail, ..problem }.at("name")
+                            })?
+                        }
                     }
                 }
                 Ok(Some((owner, new)))
@@ -250,6 +260,9 @@ impl Apply<'_> {
     ) -> Result<T, Problem> {
         self.plan.object = key.to_string();
         commands(&mut self.plan).map_err(|mut problem| {
+            if problem.kind == ProblemKind::RollCall {
+                return problem;
+            }
             let is_hardware = |kind: &str| problem.detail.contains(&format!("no {kind} `"));
             if is_hardware("host") || is_hardware("datastore") {
                 problem.detail.push_str("; check the name, or join the host first");
@@ -290,7 +303,10 @@ fn owner(fleet: &Fleet, name: &str) -> Result<EndpointId, Problem> {
 
 fn remove(plan: &mut Plan, record: &Record) -> Result<(), Problem> {
     let command = match record.clone() {
-        Record::Cluster(cluster) => CommandBody::RemoveCluster { cluster },
+        Record::Cluster(cluster) => {
+            check_unnamed(&plan.fleet, cluster)?;
+            CommandBody::RemoveCluster { cluster }
+        }
         Record::Endpoint(id) => {
             check_empty(&plan.fleet, id)?;
             CommandBody::RemoveEndpoint { id }
@@ -307,6 +323,22 @@ fn remove(plan: &mut Plan, record: &Record) -> Result<(), Problem> {
         Record::ContainerVm(_) => return Ok(()),
     };
     plan.push(command)
+}
+
+/// Refuses a cluster that a rule or a default volume store refers to by name. `RemoveCluster`
+/// refuses only references by id.
+fn check_unnamed(fleet: &Fleet, id: ClusterId) -> Result<(), Problem> {
+    let name = &fleet.cluster(id).ok_or_else(|| gone("cluster"))?.name;
+    let rules = fleet.rules().filter(|rule| {
+        matches!(&rule.spec.kind, RuleKind::Hosts { within, .. } if within.clusters.contains(name))
+    });
+    let label = default_store_of(name);
+    let owners = fleet.endpoints().filter(|it| fleet.volume_store(it.id, &label).is_some());
+    let stores = owners.map(|it| format!("volume store {}/{label}", it.name));
+    let mut users = rules.map(|it| format!("rule {}", it.name)).chain(stores);
+    let Some(user) = users.next() else { return Ok(()) };
+    let detail = format!("{user} names it; remove that first, or list the cluster");
+    Err(Problem::new(ProblemKind::InUse, detail))
 }
 
 /// Refuses an endpoint with objects that `RemoveEndpoint` would remove with it. The command itself

@@ -137,10 +137,15 @@ pub fn set_rule(
     request: RuleRequest,
 ) -> Result<RuleId, Problem> {
     let RuleRequest { name, labels, select, each, weight, rule, endpoint: _ } = request;
-    let datastore = |name: &str| lookup::datastore(&plan.fleet, name).map(|it| it.id);
+    let existing = plan.fleet.rule_named(owner, &name);
+    let datastore =
+        |name: &str| match existing.and_then(|rule| lookup::datastore_of_rule(rule, name)) {
+            Some(id) => Ok(id),
+            None => lookup::datastore(&plan.fleet, name).map(|it| it.id),
+        };
     let spec = show::rule_spec(select, each, weight, rule, datastore)
         .map_err(|problem| within("rule.names", problem))?;
-    match plan.fleet.rule_named(owner, &name).map(|it| (it.id, it.meta.labels == labels)) {
+    match existing.map(|it| (it.id, it.meta.labels == labels)) {
         Some((id, true)) => {
             return plan.push_as(owner, CommandBody::ReplaceRule { id, spec }).map(|()| id);
         }

@@ -15,6 +15,7 @@ const FIRST_STEP: &str = "replace settings";
 /// The request field for each subject of [`Rejection::Invalid`], by the start of the subject.
 const FIELDS: &[(&str, &str)] = &[
     ("address range", "range"),
+    ("backup store", "store"),
     ("cpu model", "cpu_model"),
     ("default cluster", "default_cluster"),
     ("failover host", "admission.hosts"),
@@ -23,6 +24,7 @@ const FIELDS: &[(&str, &str)] = &[
     ("registry", "registries"),
     ("schedule name", "name"),
     ("subnet", "subnet"),
+    ("volume store label", "name"),
     ("volume store quota", "quota_bytes"),
     ("unheard time", "unheard_seconds"),
 ];

@@ -46,6 +46,13 @@ pub fn datastore_name(fleet: &Fleet, id: DatastoreId) -> String {
     fleet.datastore(id).map_or_else(|| id.to_string(), |datastore| datastore.name.clone())
 }
 
+/// Sorts names that are stored in the order of their ids, which differs between cells.
+fn sorted(names: impl Iterator<Item = String>) -> Vec<String> {
+    let mut names: Vec<String> = names.collect();
+    names.sort();
+    names
+}
+
 pub fn cluster_name(fleet: &Fleet, id: ClusterId) -> String {
     fleet.cluster(id).map_or_else(|| id.to_string(), |cluster| cluster.name.clone())
 }

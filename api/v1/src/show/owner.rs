@@ -50,7 +50,7 @@ fn policy(fleet: &Fleet, cluster: &Cluster) -> PolicyView {
             AdmissionView::Percentage { cpu_permille: cpu.0, memory_permille: memory.0 }
         }
         Admission::FailoverHosts { hosts } => AdmissionView::FailoverHosts {
-            hosts: hosts.iter().map(|id| host_name(fleet, *id)).collect(),
+            hosts: super::sorted(hosts.iter().map(|id| host_name(fleet, *id))),
         },
         Admission::Slots { cpu, memory, failures } => {
             AdmissionView::Slots { cpu_millis: cpu.0, memory_bytes: memory.0, failures: *failures }

@@ -137,7 +137,7 @@ fn kind(fleet: &Fleet, kind: &RuleKind) -> RuleKindView {
             not: *not,
         },
         RuleKind::Datastores { within, not } => RuleKindView::Datastores {
-            names: within.ids.iter().map(|id| datastore_name(fleet, *id)).collect(),
+            names: super::sorted(within.ids.iter().map(|id| datastore_name(fleet, *id))),
             class: within.class.clone(),
             labels: terms(&within.labels),
             not: *not,

@@ -125,8 +125,13 @@ impl Input {
         // The API locates an unknown field at its parent.
         let unknown = reason.strip_prefix("unknown field `").and_then(|rest| rest.split_once('`'));
         let field = unknown.map_or_else(|| field.to_owned(), |(name, _)| format!("{field}.{name}"));
+        // It locates an invalid key of a map at `the name "KEY"`.
+        let field = match field.split_once(".the name \"") {
+            Some((map, key)) => format!("{map}.{}", key.strip_suffix('"').unwrap_or(key)),
+            None => field,
+        };
         let is_unquoted = reason.starts_with("expected string")
-            && (reason.ends_with("found number") || reason.ends_with("found boolean"));
+            && (reason.contains("found number") || reason.contains("found boolean"));
         let hint = if is_unquoted { "; put the value in quotes" } else { "" };
         let place = self.place(origin, &field);
         Some(match field.strip_prefix('.') {

@@ -38,8 +38,16 @@ pub fn decode(bytes: &[u8]) -> Result<String, SyntaxError> {
             invalid(Some(valid.split(|byte| *byte == b'\n').count()))
         })?,
     };
-    if text.contains('\0') {
-        return Err(invalid(None));
+    let is_forbidden =
+        |it: char| it.is_ascii_control() && !matches!(it, '\t' | '\n' | '\r' | '\x7f');
+    if let Some(at) = text.find(is_forbidden) {
+        let line = Some(text[..at].split('\n').count());
+        return Err(match text.as_bytes()[at] {
+            0 => invalid(line),
+            byte => {
+                SyntaxError { line, message: format!("remove the control character U+{byte:04X}") }
+            }
+        });
     }
     // Concatenated files have a byte order mark at the start of each part.
     Ok(text.trim_start_matches('\u{feff}').replace("\n\u{feff}", "\n"))
@@ -78,10 +86,22 @@ fn documents(
     let all = serde_yaml_ng::Deserializer::from_str(text).enumerate();
     let values: Result<Vec<Value>, serde_yaml_ng::Error> =
         all.map(|(index, document)| node(index).deserialize(document)).collect();
-    values.map_err(|error| SyntaxError {
-        line: error.location().map(|location| location.line()),
-        message: error.to_string(),
+    values.map_err(|error| {
+        let line = error.location().map(|location| location.line());
+        let source = line.and_then(|line| text.lines().nth(line.saturating_sub(1)));
+        SyntaxError { line, message: format!("{error}{}", hint(source.unwrap_or_default())) }
     })
+}
+
+/// Names a likely cause of a syntax error in this line.
+fn hint(line: &str) -> &'static str {
+    match line.trim_start_matches(' ') {
+        line if line.starts_with('\t') => "; indent with spaces, not tabs",
+        line if line.starts_with("```") => "; remove the Markdown fence",
+        line if line.starts_with("//") => "; a comment starts with #",
+        line if line.contains('\u{a0}') => "; replace the no-break space",
+        _ => "",
+    }
 }
 
 /// Reads the value at `path`. Fails at the path `target`.
