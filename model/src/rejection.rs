@@ -70,7 +70,8 @@ pub enum Rejection {
     #[error("{0} cannot be preempted for this request")]
     NotDisplaceable(String),
     #[error(
-        "the reservation has another owner or was made for a different request; request a new one"
+        "the reservation is too small, is already used, or belongs to another endpoint or request; \
+         request less, or make a new one"
     )]
     OtherReservation(ReservationId),
     #[error("the idempotency key was used for a different request; use a new key")]

@@ -2,9 +2,10 @@
 
 use berth_tests::cell::Cell;
 use berth_tests::claims::{Claims, claim, independently};
-use berth_tests::command_line;
 use berth_tests::docker::Outcome;
+use berth_tests::{command_line, wait};
 use serde_json::Value;
+use std::time::Duration;
 
 #[test]
 fn cli_runs_containers_and_filters_lists_and_events() {
@@ -20,6 +21,27 @@ fn cli_runs_containers_and_filters_lists_and_events() {
     independently(|| check_events(&cell));
     independently(|| check_run_settings(&cell));
     independently(|| check_apply(&cell));
+    independently(|| check_run_outlasts_failures(&cell));
+}
+
+fn check_run_outlasts_failures(cell: &Cell) {
+    claim("run keeps the output and exit code across a restart of the node and the scheduler");
+    let script = "print before; sleep 8; print after; exit 5";
+    let words = ["run", "--name", "job", "-m", "64m", "--host", "h1", "busybox", script];
+    let outcome = std::thread::scope(|scope| {
+        let running = scope.spawn(|| command_line::run(cell, 1, &words));
+        wait::until(Duration::from_secs(60), "the job has printed", || {
+            let logs = run(cell, "logs job");
+            if logs.stdout.contains("before") { Ok(()) } else { Err(format!("{logs:?}")) }
+        });
+        cell.kill_processes(&["node"]);
+        cell.kill_scheduler(1);
+        running.join().expect("the command has run")
+    });
+    // A simulated VM ends with its node, so the log has the lines of two runs.
+    assert_eq!(outcome.stdout.trim(), berth(cell, "logs job"), "{outcome:?}");
+    assert!(outcome.stdout.ends_with("before\nafter\n"), "{outcome:?}");
+    assert_eq!(outcome.code, Some(5), "{outcome:?}");
 }
 
 fn check_lists(cell: &Cell) {
@@ -92,6 +114,23 @@ fn check_apply(cell: &Cell) {
     claim("an error names the file, line and field");
     let refused = apply(&team.replace('5', "-5"), "");
     assert!(refused.stderr.contains("cell.yaml:5: quota.container_vms: "), "{refused:?}");
+
+    for (text, error) in [
+        ("kind: cluster\n\tname: a\n", "indent with spaces"),
+        ("kind: cluster\nname: a\n\x1a", "cell.yaml:3: remove the control character"),
+        (
+            "kind: rule\nname: a\nrule: {kind: apart, scope: host}\nlabels:\n  a b: c\n",
+            "cell.yaml:5: labels.a b: ",
+        ),
+    ] {
+        let refused = apply(text, "");
+        assert!(refused.stderr.contains(error), "{refused:?}");
+    }
+
+    claim("an export lists datastores by name, because their ids differ between cells");
+    berth(cell, "rule create r --select a=b datastores shared h2-local h1-local");
+    let rule = command_line::json(cell, 1, &["get", "rule", "r"]);
+    assert_eq!(rule["rule"]["names"], serde_json::json!(["h1-local", "h2-local", "shared"]));
 
     claim("an export applies without changes");
     let report = apply(&berth(cell, "export"), " --prune").expect_success("apply");

@@ -4,6 +4,7 @@ use super::{create, inspect, tenant};
 use crate::cell::caller::EMPTY;
 use crate::cell::with_networks;
 use serde_json::json;
+use std::collections::BTreeMap;
 
 #[test]
 fn v1_changes_a_docker_container() {
@@ -74,6 +75,30 @@ fn retried_create_makes_one_container_and_refused_create_leaves_nothing() {
 }
 
 #[test]
+fn retry_succeeds_after_its_reservation_name_or_run_is_gone() {
+    with_networks(1, |cell| async move {
+        let tenant = tenant(&cell).await;
+        let reserve = json!({"request": {"demand": {"memory_bytes": 128 << 20}}, "reserve": true});
+        let reserved = tenant.v1("POST /placements", reserve).await.expect(201);
+        let body = json!({"reservation": reserved["items"][0]["id"], "start": true});
+        let keyed = tenant.with("idempotency-key", "create");
+        let id = create(&keyed, "old", body.clone()).await.expect(201)["id"].clone();
+        assert_eq!(create(&keyed, "old", body.clone()).await.expect(201)["id"], id);
+        create(&keyed, "other", body).await.expect(404);
+
+        let keyed = tenant.with("idempotency-key", "rename");
+        for _ in 0..2 {
+            let renamed = keyed.v1("POST /container-vms/old/rename", json!({"name": "web"})).await;
+            assert_eq!(renamed.expect(200)["id"], id);
+        }
+        let keyed = tenant.with("idempotency-key", "pause");
+        keyed.v1("POST /container-vms/web/pause", EMPTY).await.expect(200);
+        tenant.docker("POST /containers/web/kill", EMPTY).await.expect(204);
+        keyed.v1("POST /container-vms/web/pause", EMPTY).await.expect(200);
+    });
+}
+
+#[test]
 fn docker_create_consumes_a_reservation() {
     with_networks(2, |cell| async move {
         let tenant = tenant(&cell).await;
@@ -102,7 +127,7 @@ fn pulled_image_is_visible_to_docker_and_can_be_deleted() {
 
         let image = json!({"image": "registry.test/app:1"});
         create(&tenant, "app", image).await.expect(404);
-        let image = json!({"image": "registry.test/app:1", "pull": "missing"});
+        let image = json!({"image": "registry.test/my--own__app:1", "pull": "missing"});
         create(&tenant, "app", image).await.expect(201);
     });
 }
@@ -118,5 +143,15 @@ fn environment_limit_is_the_same_in_both_apis() {
         tenant.create("two", json!({"Env": variables(4)})).await.expect(201);
         create(&tenant, "three", json!({"environment": variables(12)})).await.expect(413);
         assert!(tenant.create("four", json!({"Env": variables(12)})).await.status >= 400);
+
+        let wide = [format!("A={}", "é".repeat(64 << 10))];
+        create(&tenant, "five", json!({"environment": wide})).await.expect_text(409, "128 KiB");
+        tenant.create("six", json!({"Env": wide})).await.expect_text(400, "128 KiB");
+        let labels: BTreeMap<_, _> =
+            (0..128).map(|it| (format!("l{it}"), "x".repeat(2048))).collect();
+        create(&tenant, "seven", json!({"environment": variables(4), "labels": labels}))
+            .await
+            .expect(413);
+        tenant.create("eight", json!({"Env": variables(4), "Labels": labels})).await.expect(413);
     });
 }

@@ -216,3 +216,20 @@ fn container_without_networks_gets_an_outbound_nic_on_bridge() {
         assert_eq!(attached.nics[0].trust, Some(berth_model::network::Trust::Outbound));
     });
 }
+
+#[test]
+fn spec_keeps_inherited_volumes_docker_labels_and_a_disconnect() {
+    with_networks(1, |cell| async move {
+        let tenant = tenant(&cell).await;
+        create(&tenant, "lender", json!({"mounts": [{"path": "/data"}]})).await.expect(201);
+        let extra = json!({"volumes_from": ["lender"], "labels": {"tls.domains[0]@file": "x"}});
+        create(&tenant, "heir", extra).await.expect(201);
+        tenant.v1("DELETE /container-vms/heir/networks/bridge", Value::Null).await.expect(200);
+        let mut spec = tenant.get("/container-vms/heir").await["spec"].clone();
+        assert_eq!(spec["network"], "none");
+        spec["name"] = json!("copy");
+        tenant.v1("POST /container-vms?wait=true", spec).await.expect(201);
+        let volume = async |name| inspect(&tenant, name).await["Mounts"][0]["Name"].clone();
+        assert_eq!(volume("copy").await.as_str().unwrap(), volume("lender").await);
+    });
+}

@@ -7,11 +7,13 @@ use super::call::Call;
 use super::errors::Problem;
 use super::events::stream_permit;
 use super::operation::EVENT_STREAM;
+use crate::request::WriteRequest;
 use actix_web::HttpResponse;
 use actix_web::http::header::{ACCEPT, CACHE_CONTROL};
 use berth_api_operations::Context;
 use berth_api_operations::audit::LateOutcome;
 use berth_api_operations::containers::output::ClientGone;
+use berth_model::view::ProblemView;
 use bytes::Bytes;
 use serde::Serialize;
 use std::time::Duration;
@@ -60,6 +62,7 @@ pub fn respond<F: Future<Output = Result<String, Problem>> + 'static>(
     let (permit, heartbeat) = (stream_permit(call)?, call.api.limits.heartbeat);
     let (sender, receiver) = mpsc::channel(CAPACITY);
     let (events, (outcome, succeeded)) = (Events(sender), watch::channel(None));
+    let request_id = WriteRequest::read(call).request_id.to_string();
     let producing = produce(events.clone());
     actix_rt::spawn(async move {
         let _permit = permit;
@@ -75,7 +78,9 @@ pub fn respond<F: Future<Output = Result<String, Problem>> + 'static>(
             () = events.0.closed() => return,
         };
         outcome.send_replace(Some(last.is_ok()));
-        let last = last.unwrap_or_else(|problem| event("error", &problem.view()));
+        let last = last.unwrap_or_else(|problem| {
+            event("error", &ProblemView { request_id, ..problem.view() })
+        });
         // Ignore a client that has left or does not read: the stream ends anyway.
         let _ = tokio::time::timeout(LAST_TIMEOUT, events.send_text(last)).await;
     });

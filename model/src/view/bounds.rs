@@ -12,7 +12,7 @@ pub const CERTIFIED_MAX: u32 = 128;
 /// Pattern for container VM names. As in the Docker API, a name has at least two characters.
 pub const CONTAINER_NAME: &str = "^[A-Za-z0-9][A-Za-z0-9_.-]+$";
 /// Pattern for label names. It excludes `=`, which ends the name in a filter.
-pub const LABEL: &str = "^[A-Za-z0-9_][A-Za-z0-9_./:-]*$";
+pub const LABEL: &str = r"^[A-Za-z0-9_][A-Za-z0-9_./:@\[\]-]*$";
 pub const LABEL_MAX: u32 = 255;
 pub const LABEL_VALUE_MAX: u32 = 2048;
 pub const LABELS_MAX: u32 = 128;
@@ -24,8 +24,8 @@ pub const VALUES_MAX: u32 = 64;
 /// that the value fits in 255 bytes of UTF-8.
 pub const TERM_VALUE_MAX: u32 = 63;
 /// Pattern for an image reference or ID.
-pub const IMAGE: &str = "^(sha256:[0-9a-f]{1,64}|[a-z0-9]+([._-][a-z0-9]+)*(:[0-9]{1,5})?\
-                         (/[a-z0-9]+([._-][a-z0-9]+)*)*(:[A-Za-z0-9_][A-Za-z0-9._-]{0,127})?\
+pub const IMAGE: &str = "^(sha256:[0-9a-f]{1,64}|[a-z0-9]+(([._]|__|-+)[a-z0-9]+)*(:[0-9]{1,5})?\
+                         (/[a-z0-9]+(([._]|__|-+)[a-z0-9]+)*)*(:[A-Za-z0-9_][A-Za-z0-9._-]{0,127})?\
                          (@sha256:[0-9a-f]{64})?)$";
 pub const IMAGE_MAX: u32 = 512;
 /// Pattern for a command argument: any string without a NUL, at which the kernel would truncate it.

@@ -17,11 +17,12 @@ pub async fn pause(
     paused: bool,
     condition: Option<Condition>,
 ) -> Result<(), OperationError> {
-    let (Target { view, vm, .. }, host) = (target, target.running_on()?);
-    if context.has_done(&view.fleet, "pause") && vm.is_paused() != paused {
+    let (Target { view, vm, .. }, host) = (target, target.running_on());
+    if context.has_done(&view.fleet, "pause") && (vm.is_paused() != paused || host.is_err()) {
         // Another request has undone the first attempt.
         return Ok(());
     }
+    let host = host?;
     let command = CommandBody::PauseContainer { id: vm.id, paused };
     context.submit_step(view.endpoint, "pause", condition, command).await?;
     let request = StreamRequest::AwaitFrozen { container: vm.id, epoch: vm.epoch, frozen: paused };

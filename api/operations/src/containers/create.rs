@@ -14,6 +14,7 @@ use crate::{Context, OperationError, View};
 use berth_model::command::{CommandBody, NewContainer};
 use berth_model::container::NetworkMode;
 use berth_model::network::Trust;
+use berth_model::view::bounds::ARGUMENT_MAX;
 use berth_model::{ContainerId, Demand, Image, Rejection, ReservationId};
 use berth_model::{Extension, Setting};
 use berth_scheduler::SubmitError;
@@ -129,6 +130,13 @@ pub async fn plan(
     let within = PlacementScope { cluster, ..PlacementScope::default() };
     let merged = spec::merge(id, options, image, reference, &defaults, within, request.document)?;
     let (mut spec, mut warnings) = (merged.spec, merged.warnings);
+    let mut words = spec.environment.iter().chain(&spec.entrypoint).chain(&spec.command);
+    if words.any(|word| word.len() > ARGUMENT_MAX as usize) {
+        return Err(OperationError::bad(
+            "an environment variable or argument exceeds 128 KiB, a limit of Linux; pass large \
+             values in a file or a volume",
+        ));
+    }
     if !context.is_internal {
         spec::check_not_builder(&spec)?;
     }

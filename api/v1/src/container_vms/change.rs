@@ -6,6 +6,7 @@ use crate::call::Call;
 use crate::errors::{OPERATION_PROBLEMS, Problem, ProblemKind};
 use crate::operation::{Body, HttpMethod, Operation, handler, schema_of};
 use crate::parameter::{CHANGE, Parameter};
+use crate::request::{WriteRequest, newest};
 use crate::{lookup, show};
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
@@ -177,7 +178,22 @@ async fn patch(call: Call) -> Result<HttpResponse, Problem> {
 
 async fn rename(call: Call) -> Result<HttpResponse, Problem> {
     let body: RenameRequest = call.body()?;
-    let selected = Selected::own(&call).await?;
+    let selected = match Selected::own(&call).await {
+        Err(problem) if problem.kind == ProblemKind::NotFound => {
+            // An earlier attempt of this request may have taken the name in the path away.
+            let fleet = newest(&call.api);
+            if !WriteRequest::read(&call).has_done(&fleet, "rename") {
+                return Err(problem);
+            }
+            let name = match call.path("container").split_once('/') {
+                Some((owner, _)) => format!("{owner}/{}", body.name),
+                None => body.name,
+            };
+            let renamed = lookup::container_vm(&call.caller, &fleet, &name)?;
+            return respond(&call.api, renamed.id, StatusCode::OK);
+        }
+        selected => selected?,
+    };
     let renamed =
         change::rename(&selected.context, selected.target(), body.name, selected.condition);
     renamed.await.map_err(|error| call.problem(error))?;

@@ -15,24 +15,28 @@ use berth_api_operations::images::pull;
 use berth_api_operations::translate::container::request::{CommandWords, CreateRequest};
 use berth_api_operations::translate::name;
 use berth_api_operations::{Context, View};
-use berth_model::EndpointId;
 use berth_model::command::NewContainer;
 use berth_model::container::NetworkMode;
+use berth_model::container::RESERVATION_LABEL;
 use berth_model::network::Trust;
 use berth_model::view::bounds::CREATE_BYTES_MAX;
 use berth_model::view::{ContainerVmOptions, MountKind, NetworkKind, PullPolicy, TrialView};
 use berth_model::volume::Mount;
+use berth_model::{ContainerId, EndpointId};
 use berth_scheduler_core::whatif::{self, Trial};
 use std::sync::Arc;
 
 pub async fn create(call: Call) -> Result<HttpResponse, Problem> {
-    let (write, api, wait) = (WriteRequest::read(&call), &call.api, call.wait());
+    let (write, api) = (WriteRequest::read(&call), &call.api);
     let mut options: ContainerVmOptions = call.body()?;
     let fleet = reading(&call).await?.fleet;
     let owner = lookup::owner_for(&call.caller, &fleet, options.base.endpoint.as_deref())?;
     let (context, mut view) = write.scope(&call, &fleet, owner);
     check_owner(&options, owner)?;
     let (should_start, image) = (options.base.start, options.base.image.clone());
+    if let Some(id) = created_on_reservation(&call, &context, &view, &options) {
+        return finish(&call, &context, (owner, id), fleet.index(), should_start).await;
+    }
     let credentials = images::credentials(options.registry_credentials.take());
     let needs_pull = match options.pull {
         None | Some(PullPolicy::Never) => false,
@@ -53,13 +57,44 @@ pub async fn create(call: Call) -> Result<HttpResponse, Problem> {
     }
     let id = planned.new.id;
     let index = planned.commit(&context, &view).await.map_err(|error| call.problem(error))?;
+    finish(&call, &context, (owner, id), index, should_start).await
+}
+
+/// Returns the container VM that an earlier attempt of this request created, if that used up the
+/// request's reservation. The request cannot be planned again without the reservation.
+fn created_on_reservation(
+    call: &Call,
+    context: &Context,
+    view: &View,
+    options: &ContainerVmOptions,
+) -> Option<ContainerId> {
+    let base = &options.base;
+    let reservation = base.reservation.as_ref().or(base.labels.get(RESERVATION_LABEL))?;
+    let vm = view.fleet.container(ContainerId::from_bytes(context.new_id("container id")))?;
+    let is_retry = context.has_done(&view.fleet, "create")
+        && !call.flag("dry_run")
+        && vm.spec.image_reference == base.image
+        && base.name.as_ref().is_none_or(|name| *name == vm.name);
+    let is_used_up = lookup::reservation(&call.caller, &view.fleet, reservation).is_err();
+    (is_retry && is_used_up).then_some(vm.id)
+}
+
+/// Starts the container VM that was created at log index `index`, if requested, and responds.
+async fn finish(
+    call: &Call,
+    context: &Context,
+    (owner, id): (EndpointId, ContainerId),
+    index: u64,
+    should_start: bool,
+) -> Result<HttpResponse, Problem> {
+    let (write, api, wait) = (WriteRequest::read(call), &call.api, call.wait());
     // A container VM needs a datastore before it can start, so wait for the datastore to be chosen
     // even without `?wait`.
     if wait.is_some() || should_start {
-        await_placement(api, &write, &context, (owner, id), index).await?;
+        await_placement(api, &write, context, (owner, id), index).await?;
     }
     let is_pending = should_start
-        && run_new(api, &write, &context, (owner, id), wait).await? == WaitOutcome::NotYet;
+        && run_new(api, &write, context, (owner, id), wait).await? == WaitOutcome::NotYet;
     let status =
         if is_pending && wait.is_some() { StatusCode::ACCEPTED } else { StatusCode::CREATED };
     Ok(with_location(respond(api, id, status)?, &format!("/v1/container-vms/{id}")))
@@ -93,7 +128,8 @@ fn request(
     } else {
         document.to_string()
     };
-    if call.body.len() + text.len() > CREATE_BYTES_MAX {
+    let labels = options.base.labels.iter().map(|(name, value)| name.len() + value.len());
+    if call.body.len() + text.len() + labels.sum::<usize>() > CREATE_BYTES_MAX {
         let detail = format!(
             "environment, arguments and other settings together exceed the limit of {} KiB; pass \
              large values in a file or a volume",

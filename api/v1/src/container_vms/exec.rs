@@ -62,6 +62,10 @@ async fn exec(call: Call) -> Result<HttpResponse, Problem> {
             "wait: an exec always waits; give a number of seconds",
         ));
     }
+    if body.stdin.as_ref().is_some_and(|text| text.len() > EXEC_OUTPUT_MAX) {
+        let detail = "stdin: exceeds 1 MiB; send it over a terminal";
+        return Err(Problem::new(ProblemKind::TooLarge, detail));
+    }
     let settings = ExecCreate { attach_stdin: Some(true), ..settings(body.process)? };
     let selected = Selected::own(&call).await?;
     let (context, _permit) = (&selected.context, crate::events::stream_permit(&call)?);

@@ -164,7 +164,11 @@ async fn serve(selected: Selected, socket: Socket, heartbeat: Duration) {
     let end = match ended {
         Ok(Some(exit_code)) => TerminalEnd::Exit { exit_code },
         Ok(None) => return,
-        Err(problem) => TerminalEnd::Error { problem: Box::new(problem.view()) },
+        Err(problem) => {
+            let mut problem = Box::new(problem.view());
+            problem.request_id = selected.write.request_id.to_string();
+            TerminalEnd::Error { problem }
+        }
     };
     let last = async move { sink.0.send(Message::text(serde_json::json!(end).to_string())).await };
     // Read on until the client closes too. Unread input would reset the connection, and the client

@@ -30,7 +30,9 @@ pub fn spec(fleet: &Fleet, vm: &ContainerVm) -> ContainerVmOptions {
     let (spec, confinement, stored) = (&vm.spec, vm.spec.confinement(), read_request(vm));
     let mut options = ContainerVmOptions::from(base(fleet, vm));
     options.ha = ha(&mut options.base.labels);
-    options.mounts = spec.mounts().filter_map(|it| mount(fleet, spec, it)).collect();
+    let lenders = stored.host_config.as_ref().and_then(|it| it.volumes_from.as_ref());
+    let inherits = lenders.is_some_and(|it| !it.is_empty());
+    options.mounts = spec.mounts().filter_map(|it| mount(fleet, spec, it, inherits)).collect();
     options.mounts.extend(confinement.tmpfs.iter().map(tmpfs));
     if let Some(attached) = spec.network.attachments() {
         options.ports = attached.ports.iter().map(port).collect();
@@ -88,6 +90,11 @@ fn base(fleet: &Fleet, vm: &ContainerVm) -> ContainerVmRequest {
                 Some(NetworkKind::Attached)
             }
             NetworkMode::Attached(_) if is_published => None,
+            NetworkMode::Attached(it)
+                if it.nics.iter().all(|nic| nic.network.shared_volume().is_some()) =>
+            {
+                Some(NetworkKind::None)
+            }
             NetworkMode::Attached(_) | NetworkMode::Egress => Some(NetworkKind::Egress),
         },
         auto_remove: spec.auto_remove,
@@ -146,7 +153,13 @@ fn add_stored(options: &mut ContainerVmOptions, host: HostConfig) {
     options.log = Some(log).filter(|log| log.driver != "json-file" || !log.options.is_empty());
 }
 
-fn mount(fleet: &Fleet, spec: &ContainerSpec, stored: Mount) -> Option<MountRequest> {
+/// `inherits` says whether the container has the volumes of others, through `volumes_from`.
+fn mount(
+    fleet: &Fleet,
+    spec: &ContainerSpec,
+    stored: Mount,
+    inherits: bool,
+) -> Option<MountRequest> {
     let mut mount = MountRequest::default();
     mount.path = stored.path().to_owned();
     (mount.kind, mount.source, mount.read_only) = match stored {
@@ -159,7 +172,9 @@ fn mount(fleet: &Fleet, spec: &ContainerSpec, stored: Mount) -> Option<MountRequ
             } else {
                 (mount.subpath, mount.no_copy) = (text(&stored.subpath), !stored.copy);
                 // Another container VM with these settings would get its own anonymous volume.
-                let is_own = spec.removes(volume) && !stored.read_only;
+                // An inherited mount never copies the image's files.
+                let is_own =
+                    spec.removes(volume) && !stored.read_only && (stored.copy || !inherits);
                 (Some(MountKind::Volume), (!is_own).then(|| volume.name.clone()), stored.read_only)
             }
         }

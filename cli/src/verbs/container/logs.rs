@@ -17,8 +17,8 @@ use std::time::Duration;
 
 /// Maximum number of stored lines that the API returns.
 const TAIL_MAX: u32 = 5000;
-/// Maximum number of reconnections without a new line in between.
-const RECONNECTS_MAX: u32 = 10;
+/// Maximum number of reconnections without a new line in between. They outlast a failover.
+const RECONNECTS_MAX: u32 = 300;
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
 /// Print a container's output.
@@ -54,6 +54,8 @@ pub struct Printer {
     timestamps: bool,
     /// The time of the last printed line, and the number of printed lines with that time.
     position: Option<(u64, usize)>,
+    /// Whether a stream has opened, so that a later conflict means that the host was lost.
+    has_connected: bool,
 }
 
 pub async fn run(arguments: Arguments) -> Result<()> {
@@ -81,10 +83,12 @@ impl Printer {
         loop {
             let before = self.position;
             let Err(error) = self.follow_once(client, id).await else { return Ok(()) };
-            let is_cut = matches!(
-                error.downcast_ref::<ClientError>(),
-                Some(ClientError::StreamEnded | ClientError::Answer(_))
-            );
+            let is_cut = error.downcast_ref::<ClientError>().is_some_and(|error| {
+                matches!(error, ClientError::StreamEnded)
+                    || self.has_connected
+                        && (error.is_server_unavailable()
+                            || error.problem().is_some_and(|it| it.status == 409))
+            });
             reconnects = if self.position == before { reconnects + 1 } else { 0 };
             if !is_cut || reconnects > RECONNECTS_MAX {
                 return Err(error);
@@ -100,7 +104,11 @@ impl Printer {
         }
         query.all = query.tail.is_none();
         let open = async || client.follow_logs(id, &query).await;
-        let mut stream = retry_unavailable(None, open).await?;
+        let mut stream = match self.has_connected {
+            true => open().await?,
+            false => retry_unavailable(None, open).await?,
+        };
+        self.has_connected = true;
         let mut repeated = self.position;
         while let Some(line) = stream.next_line().await? {
             if !is_repeated(&mut repeated, line.at_ms) {

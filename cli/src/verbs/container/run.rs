@@ -16,7 +16,7 @@ use crate::verbs::{default_endpoint, warnings};
 use anyhow::{Context, Result, anyhow, bail};
 use berth_cli_base::progress;
 use berth_client::view::{ContainerVmOptions, NewVolumeRequest, StateView, StopRequest};
-use berth_client::{Client, WriteOptions};
+use berth_client::{Client, ClientError, WriteOptions};
 use std::time::Duration;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -134,6 +134,14 @@ async fn run_in_foreground(client: &Client, mut request: ContainerVmOptions) -> 
             let stopped = client.stop_container_vm(id, &StopRequest::default(), &waiting).await;
             stopped.with_context(|| format!("`{name}` was not stopped"))?;
             BROKEN_PIPE
+        }
+        Err(error)
+            if error
+                .downcast_ref()
+                .and_then(ClientError::problem)
+                .is_some_and(|it| it.status == 404) =>
+        {
+            bail!("`{name}` was deleted")
         }
         outcome => {
             outcome.with_context(|| format!("stopped following `{name}`, which may still run"))?

@@ -13,7 +13,10 @@ pub(super) fn stored_text(rejection: &Rejection) -> String {
         Rejection::NotWaiting(id) => {
             format!("container VM {id} is not waiting for a place any more")
         }
-        Rejection::NotPlaced(id) => {
+        Rejection::OtherReservation(_) => {
+"the reservation has another owner or was made for a different request; request a new one".to_owned()
+}
+Rejection::NotPlaced(id) => {
             format!("container VM {id} has no datastore yet; start it once it is created")
         }
         Rejection::StaleEpoch { held, offered } => {
