@@ -18,7 +18,7 @@ use berth_model::endpoint_policy::CLUSTER_LABEL;
 use berth_model::volume::DEFAULT_STORE;
 use berth_model::{
     Cluster, ClusterId, ContainerSpec, ContainerVm, DatastoreId, Demand, EndpointId, Explanation,
-    FeatureLevel, Host, Placement, Victim, Volume,
+    FeatureLevel, Placement, Victim, Volume,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -133,8 +133,22 @@ fn best_rank(fleet: &Fleet, query: &PlacementQuery<'_>, datastore: DatastoreId) 
     let hosts = fleet.datastore(datastore)?.hosts.iter().filter_map(|id| fleet.host(*id));
     let admitted =
         hosts.filter(|host| fleet.admit(host, &query.admission_request(&matched)).is_ok());
-    let strategy = |host: &Host| Some(fleet.cluster(host.cluster)?.policy.strategy.into());
-    admitted.filter_map(|it| Some((scan::penalty(fleet, it, query, &matched), strategy(it)?))).min()
+    let strategy = |cluster: ClusterId| Some(fleet.cluster(cluster)?.policy.strategy.into());
+    let ranks = admitted
+        .filter_map(|it| Some((scan::penalty(fleet, it, query, &matched), strategy(it.cluster)?)));
+    lowest(ranks, (0, fleet.clusters_at(datastore).filter_map(strategy).min()?))
+}
+
+/// Returns the lowest of `ranks`. Stops at `bound`, below which there is none.
+fn lowest(ranks: impl Iterator<Item = Rank>, bound: Rank) -> Option<Rank> {
+    let mut lowest = None;
+    for rank in ranks {
+        if rank == bound {
+            return Some(rank);
+        }
+        lowest = lowest.into_iter().chain([rank]).min();
+    }
+    lowest
 }
 
 type VolumeMoves = Vec<(berth_model::VolumeId, String, DatastoreId)>;
@@ -187,4 +201,19 @@ fn store_in(fleet: &Fleet, volume: &Volume, cluster: &Cluster) -> Option<String>
         return Some(volume.store.clone());
     }
     fleet.default_volume_store(volume.endpoint(), cluster).map(|(label, _)| label)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use StrategyRank::{Pack, Spread};
+
+    #[test]
+    fn search_for_the_lowest_rank_stops_at_the_bound() {
+        let ranks = [(2, Pack), (0, Spread), (1, Pack)];
+        assert_eq!(lowest(ranks.into_iter(), (0, Pack)), Some((0, Spread)));
+        let mut rest = ranks.into_iter();
+        assert_eq!(lowest(&mut rest, (0, Spread)), Some((0, Spread)));
+        assert_eq!(rest.len(), 1);
+    }
 }
