@@ -8,8 +8,8 @@ mod generators;
 use super::call::Call;
 use super::errors::{PROBLEM_JSON, Problem, ProblemKind};
 use super::operation::{
-    Body, Content, HttpMethod, Link, OCTET_STREAM, Operation, ResponseSpec, SchemaOf, handler,
-    schema_of,
+    Body, Content, EVENT_STREAM, HttpMethod, Link, OCTET_STREAM, Operation, ResponseSpec, SchemaOf,
+    handler, schema_of,
 };
 use super::parameter::{ParameterLocation, ParameterType};
 use super::table::Route;
@@ -308,6 +308,7 @@ impl Document {
                 }
                 Content::Binary(media) => ((*media).to_owned(), binary()),
                 Content::Text(OCTET_STREAM) => (OCTET_STREAM.to_owned(), binary()),
+                Content::Text(EVENT_STREAM) => (EVENT_STREAM.to_owned(), event()),
                 Content::Text(media) => {
                     ((*media).to_owned(), json!({"schema": {"type": "string"}}))
                 }
@@ -318,6 +319,16 @@ impl Document {
         }
         rendered
     }
+}
+
+fn event() -> Value {
+    let text = json!({"type": "string"});
+    json!({"schema": {
+        "description": "Each server-sent event. `data` is JSON.",
+        "type": "object",
+        "properties": {"event": text, "id": text, "data": text},
+        "required": ["event", "data"],
+    }})
 }
 
 fn binary() -> Value {

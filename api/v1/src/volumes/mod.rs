@@ -73,7 +73,7 @@ pub const OPERATIONS: &[Operation] = &[
             content: &[Content::Json(schema_of::<ListView<VolumeView>>)],
             etag: true,
         }],
-        problems: &[ProblemKind::NotFound],
+        problems: &[ProblemKind::NotFound, ProblemKind::Ambiguous],
         links: &[],
         handler: handler!(list),
     },
