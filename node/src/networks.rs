@@ -13,7 +13,9 @@
 //! Forwarding and address allocation happen elsewhere.
 
 use crate::options::BlockedDestinations;
+use crate::vm_settings::VmSettings;
 use berth_metrics::node::NodeMetrics;
+use berth_model::Attachments;
 use berth_model::network::{DirectoryUpdate, SwitchAddress};
 use berth_node_base::nic;
 use berth_node_hypervisor::qemu::nic_socket;
@@ -130,6 +132,11 @@ impl Networks {
     /// not connected to the switch.
     pub fn switch_info(&self) -> Option<SwitchInfo> {
         self.0.status.borrow().introduction.clone()
+    }
+
+    /// Returns the host's run directory, which holds the switch's sockets.
+    pub(crate) fn run_directory(&self) -> PathBuf {
+        self.0.run_directory.clone()
     }
 
     /// Returns the ports on which this node listens.
@@ -262,6 +269,14 @@ impl NetworksState {
             inherited_sockets.remove(socket_id);
         }
     }
+}
+
+/// Describes a run's NIC socket for the switch.
+pub(crate) fn nic_socket_spec(settings: &VmSettings, attachments: Attachments) -> NicSocketSpec {
+    // Skip entries that are not IP addresses. The API already rejects them.
+    let dns = settings.order.spec.dns.iter().filter_map(|dns| dns.parse().ok());
+    let Attachments { nics, ports, .. } = attachments;
+    NicSocketSpec { container: settings.container, nics, dns: dns.collect(), ports }
 }
 
 /// Returns the NIC socket IDs of all VMs that have a directory `<run>/<container>/<epoch>`.

@@ -13,12 +13,14 @@ use super::external::Uplinks;
 use super::fabric::packet_filter::PacketFilter;
 use super::fabric::{self, AcceptedFrame, DropReason, Fabric, FrameRoute, NicPolicy};
 use super::gateway::{Gateway, NOTICE_ETHERTYPE, Origin};
+use super::migration::{Backlog, Migrations, Mirror, Received};
 use super::offload;
 use super::state::Counts;
 use super::tunnel::Tunnel;
 use berth_model::NetworkId;
 use berth_model::network::{GATEWAY_MAC, MTU, SwitchAddress};
 use std::collections::BTreeMap;
+use std::io;
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, Weak};
@@ -42,6 +44,7 @@ pub struct Datapath {
     gateway: OnceLock<Weak<Gateway>>,
     uplinks: OnceLock<Weak<Uplinks>>,
     counters: Counters,
+    pub migrations: Migrations,
     /// Number of open gateway connections. Updated by the gateway.
     pub connections: AtomicU64,
     /// Number of published ports that this host cannot listen on. Updated by the gateway.
@@ -91,6 +94,7 @@ impl Datapath {
             gateway: OnceLock::new(),
             uplinks: OnceLock::new(),
             counters: Counters::new(),
+            migrations: Migrations::default(),
             connections: AtomicU64::new(0),
             ports_unserved: AtomicU64::new(0),
             kernel_networks: AtomicU64::new(0),
@@ -132,6 +136,15 @@ impl Datapath {
 
     pub fn fabric(&self) -> Arc<Fabric> {
         Arc::clone(&self.fabric.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    pub fn tunnel(&self) -> Option<&Arc<Tunnel>> {
+        self.tunnel.as_ref()
+    }
+
+    /// Starts copying the frames that a local VM is given. See [`Driver::mirror`].
+    pub fn mirror(&self, socket_id: &str, mirror: &Arc<Mirror>) -> io::Result<Box<dyn Backlog>> {
+        self.driver_of(socket_id).ok_or(io::ErrorKind::NotFound)?.mirror(socket_id, mirror)
     }
 
     /// Replaces the forwarding rules with `fabric`, effective from the next frame, and updates the
@@ -266,6 +279,13 @@ impl Datapath {
         if let Some(driver) = self.driver_of(socket_id) {
             accepted.routes.retain(|route| !driver.has_carried(socket_id, slot, route));
         }
+        if fabric.migration_role(socket_id).is_some()
+            && !accepted.is_broadcast()
+            && let [FrameRoute::Host(host)] = accepted.routes.as_mut_slice()
+            && let Some(source) = self.migrations.relay(socket_id, Some(host))
+        {
+            *host = source;
+        }
         self.dispatch(&fabric, Some(Origin::NicSocket(socket_id.to_owned())), accepted);
     }
 
@@ -315,17 +335,32 @@ impl Datapath {
     pub fn receive_from_host(&self, host: SwitchAddress, network: [u8; 16], frame: Vec<u8>) {
         let fabric = self.fabric();
         let gateway = || self.gateway.get().and_then(Weak::upgrade);
+        let (sending_host, frame) =
+            match self.migrations.receive((&fabric, self.tunnel()), host, network, frame) {
+                Received::FromHost(host, frame) => (host, frame),
+                Received::FromVm(socket_id, frame) => {
+                    return self.receive_from_vm(&socket_id, frame);
+                }
+                Received::ToVm(socket_id, frame) => return self.to_vm(&socket_id, frame, "cable"),
+                Received::Released(nic) => {
+                    return gateway().iter().for_each(|it| it.forget_return_paths(&host, &nic));
+                }
+                Received::Nothing => return,
+            };
         if let Some((network, notice)) = fabric.parse_notice(NOTICE_ETHERTYPE, network, &frame) {
             gateway().iter().for_each(|gateway| gateway.receive_notice(&host, network, notice));
             return;
         }
-        match fabric.forward_from_host(&host, network, frame) {
+        match fabric.forward_from_host(&sending_host, network, frame) {
             Ok(accepted) => {
                 if accepted.is_from_gateway()
                     && let Some(gateway) = gateway()
                     && let Some(packet) = fabric::packet(&accepted.frame)
                 {
                     gateway.record_return_path(&host, accepted.network, packet);
+                }
+                if !accepted.is_broadcast() {
+                    self.migrations.record_informed(host, &accepted.routes);
                 }
                 self.dispatch(&fabric, Some(Origin::Host), accepted);
             }
@@ -391,7 +426,11 @@ impl Datapath {
         self.to_vm(socket_id, fabric::tagged(&frame, slot), "cable");
     }
 
-    fn to_vm(&self, socket_id: &str, frame: Vec<u8>, route_label: &str) {
+    /// Gives a VM a tagged frame that has passed the packet filter.
+    pub fn to_vm(&self, socket_id: &str, frame: Vec<u8>, route_label: &str) {
+        let Some(frame) = self.migrations.forward(socket_id, frame) else {
+            return self.counters.passed("host");
+        };
         let driver = self.driver_of(socket_id);
         match driver.map_or(Err(DropReason::Unplugged), |driver| driver.deliver(socket_id, frame)) {
             Ok(()) => self.counters.passed(route_label),

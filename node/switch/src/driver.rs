@@ -11,7 +11,9 @@
 //! decisions.
 
 use super::fabric::{DropReason, Fabric, FrameRoute};
+use super::migration::{Backlog, Mirror};
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::Arc;
 use tokio::sync::watch;
 
@@ -44,6 +46,12 @@ pub trait Driver: Send + Sync {
     /// Sends a frame to a VM. The frame must already carry the VLAN tag that selects the VM's
     /// target NIC. Never blocks.
     fn deliver(&self, socket_id: &str, frame: Vec<u8>) -> Result<(), DropReason>;
+
+    /// Starts copying every frame that a VM is given to `mirror`, including frames that do not pass
+    /// through the switch.
+    fn mirror(&self, _socket_id: &str, _mirror: &Arc<Mirror>) -> io::Result<Box<dyn Backlog>> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
 
     /// Whether frames from NIC `slot` of the VM `from` reach `route` without passing through the
     /// switch.

@@ -9,12 +9,14 @@
 
 mod frames;
 mod headers;
+mod migrating;
 mod neighbours;
 mod nic_policy;
 pub mod packet_filter;
 pub mod rate;
 
-pub use frames::{framed, packet, slot, tagged};
+pub use frames::{framed, packet, slot, tagged, untag};
+pub use migrating::MigrationRole;
 pub use nic_policy::NicPolicy;
 
 use super::state::{NetworkState, NicSocketSpec};
@@ -42,6 +44,11 @@ pub struct Fabric {
     /// and MAC of one of its NICs, to the VM's NIC socket id. The value is `None` if two VMs have
     /// the same key.
     vms_by_nic: BTreeMap<(u32, u8, [u8; 6]), Option<String>>,
+    /// The roles of migrating VMs, by NIC socket id.
+    roles: BTreeMap<String, MigrationRole>,
+    /// The NICs of standby and departed VMs, by network and MAC. They are in no other table of
+    /// receivers.
+    migrating_nics: BTreeMap<(NetworkId, [u8; 6]), (FrameRoute, MigrationRole)>,
 }
 
 /// The route to one local or remote NIC, and that NIC's MAC.
@@ -105,7 +112,16 @@ pub enum DropReason {
 impl Fabric {
     /// `own` is the address at which other hosts reach this switch.
     pub fn new(state: Arc<NetworkState>, own: Option<SwitchAddress>) -> Fabric {
-        let mut ports = BTreeMap::new();
+        Fabric::with_migrations(state, own, BTreeMap::new())
+    }
+
+    /// `roles` lists the NIC sockets in `state` whose VMs are migrating.
+    pub fn with_migrations(
+        state: Arc<NetworkState>,
+        own: Option<SwitchAddress>,
+        roles: BTreeMap<String, MigrationRole>,
+    ) -> Fabric {
+        let (mut ports, mut migrating_nics) = (BTreeMap::new(), BTreeMap::new());
         let mut members: BTreeMap<NetworkId, BTreeSet<FrameRoute>> = BTreeMap::new();
         // Take only VMs on other hosts from the cell's network directory. A VM that the directory
         // places on this host is either added below from its NIC socket, or has not arrived yet.
@@ -133,14 +149,19 @@ impl Fabric {
             let number = home(&state, nic_socket).map_or(0, |network| network.number);
             for nic in &nic_socket.nics {
                 let route = FrameRoute::NicSocket { socket_id: socket_id.clone(), slot: nic.slot };
+                let entry = vms_by_nic.entry((number, nic.slot, nic.mac));
+                entry.and_modify(|other| *other = None).or_insert_with(|| Some(socket_id.clone()));
+                if let Some(role) = roles.get(socket_id).filter(|it| **it != MigrationRole::Arrived)
+                {
+                    migrating_nics.insert((nic.network, nic.mac), (route, *role));
+                    continue;
+                }
                 if let Some(uplink) =
                     socket_policies.get(&nic.slot).and_then(|it| it.uplink.clone())
                 {
                     let destination = (nic.network, route.clone());
                     external_nics.entry(uplink).or_default().insert(nic.mac, destination);
                 }
-                let entry = vms_by_nic.entry((number, nic.slot, nic.mac));
-                entry.and_modify(|other| *other = None).or_insert_with(|| Some(socket_id.clone()));
                 members.entry(nic.network).or_default().insert(route.clone());
                 // A NIC that is waiting for a DHCP lease has no address yet.
                 if !nic.address.is_unspecified() {
@@ -153,7 +174,18 @@ impl Fabric {
             .iter()
             .map(|(&(network, address), port)| ((network, port.mac), address))
             .collect();
-        Fabric { state, own, ports, addresses, members, external_nics, policies, vms_by_nic }
+        Fabric {
+            state,
+            own,
+            ports,
+            addresses,
+            members,
+            external_nics,
+            policies,
+            vms_by_nic,
+            roles,
+            migrating_nics,
+        }
     }
 
     pub fn state(&self) -> &Arc<NetworkState> {
@@ -298,8 +330,12 @@ impl Fabric {
             }
         };
         let (from, to) = (header.src_addr().0, header.dst_addr().0);
+        let receivers = || match self.migrating_nic(network, to) {
+            Some((route, _)) => vec![route.clone()],
+            None => self.receivers(network, to),
+        };
         let mut routes = if from == GATEWAY_MAC {
-            self.receivers(network, to)
+            receivers()
         } else {
             let address = *self.addresses.get(&(network, from)).ok_or(DropReason::Mac)?;
             let sender = self.ports.get(&(network, address)).ok_or(DropReason::Mac)?;
@@ -309,7 +345,7 @@ impl Fabric {
             if source != Some(address) {
                 return Err(DropReason::Address);
             }
-            if to == GATEWAY_MAC { vec![FrameRoute::Gateway] } else { self.receivers(network, to) }
+            if to == GATEWAY_MAC { vec![FrameRoute::Gateway] } else { receivers() }
         };
         routes.retain(|route| !matches!(route, FrameRoute::Host(_)));
         accepted_frame(network, frame, routes)
@@ -404,6 +440,9 @@ impl Fabric {
     fn receivers(&self, network: NetworkId, to: [u8; 6]) -> Vec<FrameRoute> {
         if is_group(to) {
             return self.members.get(&network).into_iter().flatten().cloned().collect();
+        }
+        if let Some((route, MigrationRole::Departed)) = self.migrating_nic(network, to) {
+            return vec![route.clone()];
         }
         let address = self.addresses.get(&(network, to));
         let port = address.and_then(|address| self.ports.get(&(network, *address)));

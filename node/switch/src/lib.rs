@@ -24,6 +24,7 @@ mod fabric;
 mod gateway;
 pub(crate) mod kernel;
 mod link;
+mod migration;
 mod offload;
 mod sockets;
 mod state;
@@ -32,6 +33,7 @@ mod tunnel;
 
 pub use kernel::probe::{firewall_sees_bridges, probe_kernel_driver};
 pub use link::{DhcpLease, LeaseRequest, SwitchStatus, run_switch_client};
+pub use migration::MigrationLink;
 pub use state::{
     Configuration, Counts, FromSwitch, NetworkState, NetworkStateChange, NicSocketSpec, SwitchInfo,
     ToSwitch, hello,
@@ -42,7 +44,7 @@ use berth_node_base::error_chain::with_causes;
 use berth_node_base::nic::{nic_socket_directory, tap_name};
 use berth_node_base::tap::any_exists;
 use berth_node_base::validation::{OptionsError, absolute, word};
-use datapath::Datapath;
+use datapath::{Datapath, Task};
 use dhcp_leases::DhcpLeases;
 use dns::DnsServer;
 use driver::Driver;
@@ -60,6 +62,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::UnixStream;
+use tokio::sync::mpsc;
+use tokio::time::MissedTickBehavior;
 use tunnel::Tunnel;
 
 const SOCKET: &str = "switch.sock";
@@ -200,9 +204,15 @@ pub async fn run(options: Options, shutdown: impl Future<Output = ()>) -> Result
     // Bind the control socket first: if another switch is running, this one fails before it
     // replaces that switch's NIC sockets.
     let listener = control::bind(&socket(&options.run_directory)).await?;
+    let migration_listener = migration::listen(&options.run_directory).await?;
     let mut switch = Switch::start(&options, state_file).await?;
     let writing = actix_rt::spawn(switch.state_file.write());
     let _receiving = switch.datapath.spawn_tunnel_receiver();
+    let (rebuilds, mut rebuild_requests) = mpsc::channel(16);
+    let _migrating =
+        Task::spawn(migration::serve(migration_listener, Arc::clone(&switch.datapath), rebuilds));
+    let mut migration_clock = tokio::time::interval(migration::TICK);
+    migration_clock.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let generation = switch.state_file.current().generation.0;
     tracing::info!(generation, "switch started with its saved state");
     tokio::pin!(shutdown);
@@ -218,6 +228,16 @@ pub async fn run(options: Options, shutdown: impl Future<Output = ()>) -> Result
                     tokio::time::sleep(Duration::from_secs(1)).await;
                 }
             },
+            Some(done) = rebuild_requests.recv() => {
+                switch.apply_state();
+                // The send fails only if the migration's connection has closed.
+                let _ = done.send(());
+            }
+            _ = migration_clock.tick(), if !switch.datapath.migrations.is_empty() => {
+                if switch.datapath.migrations.tick(&switch.state_file.current().state) {
+                    switch.apply_state();
+                }
+            }
             message = next(&mut link) => {
                 if let Err(error) = answer(&mut link, message, &mut switch).await {
                     tracing::warn!(error = with_causes(&error), "connection to the node failed");
@@ -292,9 +312,10 @@ impl Switch {
 
     /// Applies the stored network state to all components.
     fn apply_state(&mut self) {
-        let fabric = Fabric::new(self.state_file.current().state, self.info.switch);
+        let (state, migrations) = (self.state_file.current().state, &self.datapath.migrations);
+        let fabric = migrations.fabric(&state, self.info.switch, &self.datapath.fabric());
         if let Some(tunnel) = &self.tunnel {
-            tunnel.set_peers(fabric.hosts());
+            tunnel.set_peers(fabric.hosts().into_iter().chain(migrations.peers()).collect());
         }
         self.datapath.follow(fabric);
         let fabric = self.datapath.fabric();

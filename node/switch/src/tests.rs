@@ -12,7 +12,7 @@ use tokio::net::UnixDatagram;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
-fn options(directory: &Path) -> Options {
+pub fn options(directory: &Path) -> Options {
     Options {
         run_directory: directory.to_owned(),
         state_directory: directory.to_owned(),
@@ -47,7 +47,7 @@ async fn with_timeout<T>(waited: impl Future<Output = T>) -> T {
         .expect("the future completes before the timeout")
 }
 
-async fn connect(directory: &Path) -> ControlLink {
+pub async fn connect(directory: &Path) -> ControlLink {
     with_timeout(async {
         loop {
             match ControlLink::connect(&socket(directory), &hello()).await {

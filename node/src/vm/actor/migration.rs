@@ -8,7 +8,7 @@ use crate::vm::lifecycle::{
 };
 use crate::vm::migration::{
     AbortConditions, CopyWork, MigrationDecision, MigrationDirective, MigrationParticipant,
-    MigrationResult, MigrationRole, MigrationSide, Receiving, RunOwner, Sending,
+    MigrationResult, MigrationRole, MigrationSide, Receiving, RunOwner, Sending, SwitchOver,
 };
 use crate::vm::records;
 use actix::prelude::*;
@@ -74,6 +74,7 @@ impl VmActor {
             role,
             self.machine.borrow().clone(),
             self.orders_receiver.clone(),
+            SwitchOver::new(self.networks.run_directory()),
         );
         // Stop syslog forwarding and save its offset first. The host that owns the run after the
         // migration resumes from that offset.
@@ -125,6 +126,7 @@ impl VmActor {
             role,
             None,
             self.orders_receiver.clone(),
+            SwitchOver::new(self.networks.run_directory()),
         );
         let (hypervisor, plan) = (self.hypervisor.clone(), self.plan.clone());
         let resolve = async move {

@@ -3,7 +3,7 @@
 
 use super::{RunOrders, VmActor};
 use crate::keeper;
-use crate::networks::Networks;
+use crate::networks::{Networks, nic_socket_spec};
 use crate::vm::VmFacts;
 use crate::vm::dhcp_leases::NicLeases;
 use crate::vm::guest_link::GuestLinkRequest;
@@ -14,7 +14,6 @@ use berth_model::availability::HaPolicy;
 use berth_model::container::NetworkMode;
 use berth_model::{Attachments, ContainerSpec, Fact, NetworkId, Nic};
 use berth_node_hypervisor::RunningVm;
-use berth_node_switch::NicSocketSpec;
 use futures_util::future::join_all;
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -39,11 +38,7 @@ pub(super) struct NetworkAttachment {
 impl NetworkAttachment {
     fn plug(&self, attachments: &Attachments, leases: &NicLeases) {
         let Some(socket_id) = &self.socket_id else { return };
-        // Skip entries that are not IP addresses. The API already rejects them.
-        let dns = self.settings.order.spec.dns.iter().filter_map(|dns| dns.parse().ok());
-        let Attachments { nics, ports, .. } = leases.fill(attachments);
-        let container = self.settings.container;
-        self.networks.plug(socket_id, NicSocketSpec { container, nics, dns: dns.collect(), ports });
+        self.networks.plug(socket_id, nic_socket_spec(&self.settings, leases.fill(attachments)));
     }
 
     /// Registers the NICs with the switch and obtains their DHCP leases. The guest starts without

@@ -13,6 +13,7 @@
 //! | `storage`, `files`, `relay` | storage migration: disks and files |
 //! | `sending`, `receiving` | the source and target halves of the protocol |
 //! | `channel` | the channel to the other node, connected by streams |
+//! | `network` | the steps that the host's switch is informed of |
 //! | `abort` | the conditions that abort a migration |
 //! | `error` | the failures that abort a migration |
 //!
@@ -27,6 +28,7 @@ mod channel;
 mod decision;
 mod error;
 mod files;
+mod network;
 mod ownership;
 mod receiving;
 mod relay;
@@ -36,6 +38,7 @@ mod storage;
 
 pub(super) use abort::AbortConditions;
 pub use channel::{ChannelEnd, MigrationChannel, MigrationChannels};
+pub(super) use network::SwitchOver;
 pub(super) use receiving::Receiving;
 pub(super) use sending::Sending;
 pub use state_machine::{MigrationDecision, MigrationResult, MigrationSide};
@@ -102,6 +105,7 @@ pub(super) struct MigrationParticipant {
     /// This host owns the run, but resuming its VM failed.
     pub is_stuck: bool,
     channel: Option<ChannelEnd>,
+    switch_over: SwitchOver,
     orders_receiver: watch::Receiver<RunOrders>,
     /// On the target host of a migration that copies the delta disk, the source host's decision
     /// whether the run moved. `None` until it is known.
@@ -147,6 +151,7 @@ impl MigrationParticipant {
         part: MigrationRole,
         machine: Option<Arc<dyn RunningVm>>,
         orders_receiver: watch::Receiver<RunOrders>,
+        switch_over: SwitchOver,
     ) -> MigrationParticipant {
         let cost = MigrationCost::default();
         let (link, channel) = (None, None);
@@ -159,6 +164,7 @@ impl MigrationParticipant {
             log_credit: 0,
             is_stuck: false,
             channel,
+            switch_over,
             orders_receiver,
             granted: None,
         }
@@ -238,6 +244,7 @@ impl MigrationParticipant {
     async fn resume_vm(&mut self) -> MigrationInput {
         let Some(machine) = &self.machine else { return MigrationInput::Acted };
         let (resumed, channel) = (machine.go_on().await, self.channel.take());
+        self.switch_over.resumed(self.part.side).await;
         match (resumed, channel) {
             (Ok(()), Some(channel)) => receiving::finish_handover(channel, &mut self.cost).await,
             (Ok(()), None) => {}
@@ -251,6 +258,7 @@ impl MigrationParticipant {
     }
 
     async fn release_vm(&mut self) -> MigrationInput {
+        self.switch_over.released(self.part.side).await;
         if let Some(machine) = self.machine.take() {
             // Power off this host's VM without an orderly hypervisor shutdown, because the other
             // host owns the disks.

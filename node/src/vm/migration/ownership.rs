@@ -166,6 +166,7 @@ mod tests {
             MigrationRole { side, order },
             None,
             orders.subscribe(),
+            crate::vm::migration::SwitchOver::new(root.to_owned()),
         )
     }
 

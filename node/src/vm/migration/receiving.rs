@@ -9,6 +9,7 @@
 use super::MigrationError;
 use super::storage::StorageReceiver;
 use super::{AbortConditions, ChannelEnd, MigrationChannels, MigrationParticipant};
+use crate::networks::nic_socket_spec;
 use crate::vm::records::{self, off_thread};
 use crate::vm_settings::VmSettings;
 use crate::volumes::mirror_copy::MirrorCopy;
@@ -107,6 +108,12 @@ impl Receiving {
         participant.machine = Some(machine.clone());
         if let Some(model) = model {
             require_cpu(&model, machine.as_ref()).await?;
+        }
+        let attachments = participant.orders_receiver.borrow().attachments.clone();
+        let ordered = || settings.order.spec.network.attachments().cloned();
+        if let Some(attachments) = attachments.or_else(ordered) {
+            let (vm, from) = (nic_socket_spec(&settings, attachments), participant.part.order.from);
+            participant.switch_over.expect(machine.as_ref(), vm, from).await;
         }
         let (cost, link) = self
             .abort_conditions

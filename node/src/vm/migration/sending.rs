@@ -67,6 +67,7 @@ impl Sending {
         let saved = records::save_role(&settings.run_directory, &participant.part)
             .and_then(|()| records::shape(&settings.run_directory));
         let shape = saved.map_err(MigrationError::SourceRunDirectory)?;
+        let switch_over = &mut participant.switch_over;
         let channel =
             participant.channel.insert(channels.open(settings.container, participant.part.clone()));
         let (bandwidth, cost) = (participant.part.order.bandwidth, &mut participant.cost);
@@ -87,11 +88,13 @@ impl Sending {
             let _ = ask(requests, GuestLinkRequest::Sample).await;
             storage.send_files(channel, mirrors).await?;
             storage.mirror(channel, machine.as_ref()).await?;
+            switch_over.depart(machine.as_ref(), order.to).await;
             let mut state = machine.send(bandwidth).await.map_err(MigrationError::SendVm)?;
             let state_sent = async { machine.gone_out().await.map_err(MigrationError::SendVm) };
             let switched = storage.switch_over(machine.as_ref());
             let (sent, halted_at, ()) =
                 tokio::try_join!(stream_state(&mut state, channel), state_sent, switched)?;
+            switch_over.paused(halted_at).await;
             storage.send_log(channel, None).await?;
             let (link, flushed) = tokio::join!(
                 ask(requests, GuestLinkRequest::HandOver),

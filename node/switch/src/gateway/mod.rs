@@ -36,15 +36,15 @@ pub use reach::{AddressClass, EgressPolicy};
 
 use super::datapath::Datapath;
 use super::dns::DnsServer;
-use super::fabric::Fabric;
+use super::fabric::{Fabric, MigrationRole};
 use berth_model::NetworkId;
-use berth_model::network::{PortTarget, SwitchAddress};
+use berth_model::network::{Nic, PortTarget, SwitchAddress};
 use flows::Flows;
 use fragments::Fragments;
 use packets::{Flow, FlowProtocol};
 use published::Published;
 use return_paths::ReturnPaths;
-use rules::{FlowVerdict, GatewayRules};
+use rules::{DNS_PORT, FlowVerdict, GatewayRules};
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
@@ -140,7 +140,8 @@ impl Gateway {
     fn update_view(&self, fabric: &Fabric) {
         let (rules, now) = (GatewayRules::new(fabric, self.loopback), Instant::now());
         let mut view = self.view.write().unwrap_or_else(PoisonError::into_inner);
-        let socket_ids = fabric.state().cables.keys();
+        let is_attached = |id: &&String| fabric.migration_role(id) != Some(MigrationRole::Standby);
+        let socket_ids = fabric.state().cables.keys().filter(is_attached);
         let since = |socket_id: &String| view.attached_at.get(socket_id).copied().unwrap_or(now);
         let attached_at =
             socket_ids.map(|socket_id| (socket_id.clone(), since(socket_id))).collect();
@@ -160,7 +161,7 @@ impl Gateway {
             return;
         }
         match origin {
-            Origin::NicSocket(socket_id) => match self.return_paths.host(&flow) {
+            Origin::NicSocket(socket_id) => match self.return_path(&socket_id, &flow, packet) {
                 Some(host) if flow.kind == FlowProtocol::Tcp => {
                     self.flows.datapath().to_gateway(&host, network, packet);
                 }
@@ -180,6 +181,29 @@ impl Gateway {
             self.flows.close(&flow);
             self.return_paths.record(flow, host);
         }
+    }
+
+    /// Forgets the flows of a local NIC that `host`'s gateway has closed.
+    pub fn forget_return_paths(&self, host: &SwitchAddress, nic: &Nic) {
+        self.return_paths.forget(host, nic);
+    }
+
+    /// Returns the host whose gateway must receive a local guest's packet. Just after a migration,
+    /// an unknown flow may be older than the migration, so the source gets its packets.
+    fn return_path(&self, socket_id: &str, flow: &Flow, packet: &[u8]) -> Option<SwitchAddress> {
+        self.return_paths.host(flow).or_else(|| {
+            let source = self.flows.datapath().migrations.relay(socket_id, None)?;
+            let is_new = match flow.kind {
+                FlowProtocol::Tcp => packets::is_syn(packet),
+                FlowProtocol::Udp => flow.remote.port() == DNS_PORT,
+                FlowProtocol::Echo => true,
+            };
+            if is_new {
+                return None;
+            }
+            self.return_paths.record(*flow, &source);
+            Some(source)
+        })
     }
 
     fn forward_to_host(&self, host: &SwitchAddress, network: NetworkId, packet: &[u8]) {

@@ -8,7 +8,7 @@
 //! ensure.
 
 use super::packets::Flow;
-use berth_model::network::SwitchAddress;
+use berth_model::network::{Nic, SwitchAddress};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -43,6 +43,14 @@ impl ReturnPaths {
             table.hosts.retain(|_, (_, last_used)| now - *last_used < IDLE_TIMEOUT);
             table.sweep_threshold = 2 * table.hosts.len();
         }
+    }
+
+    /// Removes the entries that lead from `nic` to `host`.
+    pub fn forget(&self, host: &SwitchAddress, nic: &Nic) {
+        let mut table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        table.hosts.retain(|flow, (to, _)| {
+            to != host || (flow.network, flow.guest_ipv4()) != (nic.network, nic.address)
+        });
     }
 
     /// Returns the host whose gateway expects the guest's packets on `flow`, and refreshes the

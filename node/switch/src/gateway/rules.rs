@@ -16,7 +16,7 @@ use berth_model::network::{HostPort, Network, Nic, PortTarget, Protocol, Trust};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-const DNS_PORT: u16 = 53;
+pub const DNS_PORT: u16 = 53;
 
 /// The state from which the gateway decides where guests may connect.
 pub struct GatewayRules {

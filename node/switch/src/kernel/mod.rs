@@ -13,6 +13,7 @@
 //! | `links`, `observed` | configure and read bridges, ports and neighbours |
 //! | `filter` | nftables rules |
 //! | `output`, `packet_socket` | frame I/O on interfaces; taps are in [`berth_node_base::tap`] |
+//! | `capture` | copies of the frames for a migrating VM |
 //! | `probe` | checks whether this machine supports the driver |
 //! | `limits` | rate limits for frames that `filter` does not see |
 //!
@@ -23,6 +24,7 @@
 //!
 //! The driver knows nothing of gateways, DNS or published ports.
 
+mod capture;
 pub mod filter;
 mod limits;
 pub mod links;
@@ -37,10 +39,12 @@ use super::datapath::{Datapath, Task};
 use super::driver::{Driver, FRAME_MAX};
 use super::external::bridge_of;
 use super::fabric::{self, DropReason, Fabric, FrameRoute};
+use super::migration::{Backlog, Mirror};
 use super::offload;
 use berth_node_base::error_chain::with_causes;
 use berth_node_base::nic::tap_name;
 use berth_node_base::tap::Trunk;
+use capture::Capture;
 use filter::{FilterSpec, NftFilter};
 use limits::{TapRateLimits, TrafficDirection};
 use links::Links;
@@ -294,8 +298,11 @@ impl Driver for KernelDriver {
         let is_broadcast = frame.first().is_some_and(|first| first & 1 == 1);
         // Send the frame through the bridge if possible, so that nftables enforces the rate limit.
         // Tagged frames and broadcasts go directly to the VM's tap, because the bridge does not
-        // forward them to VMs.
-        let by_bridge = slot == 0 && !is_broadcast && home.first == FirstNicNetwork::Overlay;
+        // forward them to VMs. So do frames for a migrating VM, which the bridge may still place
+        // elsewhere.
+        let role = desired.fabric.as_ref().and_then(|fabric| fabric.migration_role(socket_id));
+        let by_bridge =
+            slot == 0 && !is_broadcast && home.first == FirstNicNetwork::Overlay && role.is_none();
         let trunks = lock(&self.trunks);
         let trunk = trunks.get(&home.number).filter(|_| by_bridge).map(|it| Arc::clone(&it.trunk));
         let policy = desired.fabric.as_ref().and_then(|fabric| fabric.nic_policy(socket_id, slot));
@@ -310,6 +317,12 @@ impl Driver for KernelDriver {
         // guest does not verify a merged frame's checksum.
         let coalesce = rate == 0 && policy.is_some_and(|policy| policy.uplink.is_none());
         self.output.send(Target { tap, trunk }, &frame, coalesce)
+    }
+
+    fn mirror(&self, socket_id: &str, mirror: &Arc<Mirror>) -> io::Result<Box<dyn Backlog>> {
+        let tap = tap_name(socket_id);
+        let index = *lock(&self.desired).taps.get(&tap).ok_or(io::ErrorKind::NotFound)?;
+        Ok(Box::new(Capture::start(&tap, index, mirror)?))
     }
 
     /// Returns true only for a frame from a VM's first NIC to its external network, which the
@@ -394,6 +407,6 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 #[cfg(test)]
-mod tests;
+pub mod tests;
 #[cfg(test)]
 mod two_hosts;

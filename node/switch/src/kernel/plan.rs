@@ -11,7 +11,7 @@
 //! has left the first. Frames of its other NICs are tagged, and only the trunk receives them.
 
 use super::filter::{FilterSpec, NicFilterSpec};
-use crate::fabric::{Fabric, FrameRoute, NicPolicy};
+use crate::fabric::{Fabric, FrameRoute, MigrationRole, NicPolicy};
 use crate::state::NicSocketSpec;
 use berth_model::network::{GATEWAY_MAC, Network, Nic, SwitchAddress};
 use berth_model::{NetworkId, Rates, Trust};
@@ -180,7 +180,9 @@ impl KernelPlan {
         };
         let bridge = self.bridge(number);
         let floods = uplink.is_some();
-        bridge.ports.insert(tap.clone(), Port::Vm { floods });
+        // Broadcasts would fill the tap of a VM that waits for a migration.
+        let is_standby = fabric.migration_role(socket_id) == Some(MigrationRole::Standby);
+        bridge.ports.insert(tap.clone(), Port::Vm { floods: floods && !is_standby });
         if let Some(uplink) = uplink {
             let port = Port::Uplink { bridge: uplink.clone() };
             bridge.ports.insert(near_name(number), port);
@@ -204,7 +206,14 @@ impl KernelPlan {
         for (socket_id, nic_socket) in &fabric.state().cables {
             for nic in &nic_socket.nics {
                 let Some(network) = fabric.network_of(nic) else { continue };
-                let home = self.vms.get(socket_id).filter(|_| nic.slot == 0);
+                // The switch routes the frames for a migrating VM. A tap on an external network may
+                // have no trunk, so it receives frames for as long as it exists on the source.
+                let uses_tap = match fabric.migration_role(socket_id) {
+                    None | Some(MigrationRole::Arrived) => true,
+                    Some(MigrationRole::Departed) => !is_overlay(network),
+                    Some(MigrationRole::Standby) => false,
+                };
+                let home = self.vms.get(socket_id).filter(|_| nic.slot == 0 && uses_tap);
                 let Some(bridge) = self.bridges.get_mut(&bridge_name(network.number)) else {
                     continue;
                 };
@@ -245,7 +254,9 @@ impl KernelPlan {
                 }
                 None => PortBacking::Port(trunk_name(bridge.number)),
             };
-            bridge.fdb.insert(mac, backing);
+            if fabric.migrating_nic(id, mac).is_none() {
+                bridge.fdb.insert(mac, backing);
+            }
             bridge.neighbours.insert(address, mac);
         }
     }

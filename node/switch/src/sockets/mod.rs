@@ -10,13 +10,17 @@
 //!
 //! A rate-limited NIC also delays the other NICs of its VM, because they share the socket.
 
+mod send_queue;
+
 use super::datapath::{Datapath, Task};
 use super::driver::Driver;
 use super::fabric::rate::NicRateLimiters;
 use super::fabric::{DropReason, Fabric, FrameRoute, slot};
+use super::migration::{Backlog, Mirror};
 use super::offload::{self, Coalesced};
 use berth_model::network::MTU;
 use rustix::fs::{Mode, OFlags};
+use send_queue::{Datagram, SendQueue};
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
 use std::io;
@@ -51,6 +55,7 @@ pub struct SocketDriver {
 /// A NIC socket that is being served.
 struct ServedSocket {
     outgoing: mpsc::Sender<Vec<u8>>,
+    queue: Arc<SendQueue>,
     serving: Task,
 }
 
@@ -70,19 +75,20 @@ impl SocketDriver {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             Ok(()) | Err(_) => {}
         }
-        let socket = UnixDatagram::bind(&path)?;
+        let queue = SendQueue::new(UnixDatagram::bind(&path)?);
         // Make the socket world-writable, because each hypervisor runs as a different user.
         fs::set_permissions(&path, Permissions::from_mode(0o666))?;
         let (outgoing, frames) = mpsc::channel(QUEUE_MAX);
         let (datapath, socket_id) = (self.datapath.clone(), socket_id.to_owned());
+        let served = Arc::clone(&queue);
         let serving = Task::spawn(async move {
             let vm_socket = short_directory.join(format!("{socket_id}.vm"));
             tokio::select! {
-                () = read(&socket, &socket_id, &vm_socket, &datapath) => {}
-                () = write(&socket, &socket_id, &vm_socket, frames, &datapath) => {}
+                () = read(&served.socket, &socket_id, &vm_socket, &datapath) => {}
+                () = write(&served, &socket_id, &vm_socket, frames, &datapath) => {}
             }
         });
-        Ok(ServedSocket { outgoing, serving })
+        Ok(ServedSocket { outgoing, queue, serving })
     }
 
     /// Returns a short path to the socket directory, through `/proc/self/fd`.
@@ -131,10 +137,19 @@ impl Driver for SocketDriver {
     }
 
     fn deliver(&self, socket_id: &str, frame: Vec<u8>) -> Result<(), DropReason> {
-        match self.sockets().get(socket_id) {
-            Some(plug) => plug.outgoing.try_send(frame).map_err(|_| DropReason::Full),
-            None => Err(DropReason::Unplugged),
-        }
+        let sockets = self.sockets();
+        let plug = sockets.get(socket_id).ok_or(DropReason::Unplugged)?;
+        let permit = plug.outgoing.try_reserve().map_err(|_| DropReason::Full)?;
+        plug.queue.record_accepted(&frame);
+        permit.send(frame);
+        Ok(())
+    }
+
+    fn mirror(&self, socket_id: &str, mirror: &Arc<Mirror>) -> io::Result<Box<dyn Backlog>> {
+        let sockets = self.sockets();
+        let queue = &sockets.get(socket_id).ok_or(io::ErrorKind::NotFound)?.queue;
+        queue.set_mirror(mirror);
+        Ok(Box::new(Arc::clone(queue)))
     }
 
     fn has_carried(&self, _: &str, _: u8, _: &FrameRoute) -> bool {
@@ -200,7 +215,7 @@ async fn read(socket: &UnixDatagram, socket_id: &str, peer: &Path, datapath: &We
 
 /// Writes queued frames to one VM, as fast as the VM accepts them.
 async fn write(
-    socket: &UnixDatagram,
+    queue: &SendQueue,
     socket_id: &str,
     vm_socket: &Path,
     mut frames: mpsc::Receiver<Vec<u8>>,
@@ -223,11 +238,14 @@ async fn write(
         }
         drop(fabric);
         wait(buckets.pause(slot, rate, frame.len(), started.elapsed())).await;
-        let mut merged = Coalesced::new(&frame);
+        let (mut merged, mut count) = (Coalesced::new(&frame), 1);
         if rate == 0 && merged.is_tcp_over_ipv4() {
-            next = coalesce(&mut merged, &mut frames).await;
+            next = coalesce(&mut merged, &mut count, &mut frames).await;
         }
-        match socket.send_to(merged.plain(), vm_socket).await {
+        let datagram = merged.plain();
+        let sent = queue.socket.send_to(datagram, vm_socket).await;
+        queue.record_sent(Datagram { frames: count, length: datagram.len() });
+        match sent {
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
                 datapath
                     .upgrade()
@@ -247,9 +265,13 @@ async fn write(
     }
 }
 
-/// Appends the TCP segments that arrive next on `frames` to `merged`. Returns the first frame that
-/// cannot be appended.
-async fn coalesce(merged: &mut Coalesced, frames: &mut mpsc::Receiver<Vec<u8>>) -> Option<Vec<u8>> {
+/// Appends the TCP segments that arrive next on `frames` to `merged`, and adds their number to
+/// `count`. Returns the first frame that cannot be appended.
+async fn coalesce(
+    merged: &mut Coalesced,
+    count: &mut usize,
+    frames: &mut mpsc::Receiver<Vec<u8>>,
+) -> Option<Vec<u8>> {
     let deadline = Instant::now() + BURST_TIMEOUT;
     loop {
         let frame = match frames.try_recv() {
@@ -262,6 +284,7 @@ async fn coalesce(merged: &mut Coalesced, frames: &mut mpsc::Receiver<Vec<u8>>) 
         if !merged.append(&frame) {
             return Some(frame);
         }
+        *count += 1;
     }
 }
 
