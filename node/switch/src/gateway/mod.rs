@@ -188,22 +188,21 @@ impl Gateway {
         self.return_paths.forget(host, nic);
     }
 
-    /// Returns the host whose gateway must receive a local guest's packet. Just after a migration,
-    /// an unknown flow may be older than the migration, so the source gets its packets.
+    /// Returns the host that must receive a local guest's packet. Just after a migration, that is
+    /// the source if the flow's host may not know of the migration, or if the flow is unknown and
+    /// may be older than the migration.
     fn return_path(&self, socket_id: &str, flow: &Flow, packet: &[u8]) -> Option<SwitchAddress> {
-        self.return_paths.host(flow).or_else(|| {
-            let source = self.flows.datapath().migrations.relay(socket_id, None)?;
-            let is_new = match flow.kind {
-                FlowProtocol::Tcp => packets::is_syn(packet),
-                FlowProtocol::Udp => flow.remote.port() == DNS_PORT,
-                FlowProtocol::Echo => true,
-            };
-            if is_new {
-                return None;
-            }
-            self.return_paths.record(*flow, &source);
-            Some(source)
-        })
+        let known = self.return_paths.host(flow);
+        let source = self.flows.datapath().migrations.relay(socket_id, known.as_ref());
+        if known.is_some() {
+            return source.or(known);
+        }
+        let is_new = match flow.kind {
+            FlowProtocol::Tcp => packets::is_syn(packet),
+            FlowProtocol::Udp => flow.remote.port() == DNS_PORT,
+            FlowProtocol::Echo => true,
+        };
+        source.filter(|_| !is_new).inspect(|source| self.return_paths.record(*flow, source))
     }
 
     fn forward_to_host(&self, host: &SwitchAddress, network: NetworkId, packet: &[u8]) {

@@ -76,7 +76,8 @@ impl Published {
         for (port, target) in ports.iter().filter(|(_, target)| is_here(target)) {
             if let Some(known) = served.get(port) {
                 known.send_if_modified(|known| {
-                    let is_new = *known != *target;
+                    // A guest that has only migrated keeps its clients' flows.
+                    let is_new = *target != PortTarget { at: target.at, ..known.clone() };
                     known.clone_from(target);
                     is_new
                 });

@@ -6,7 +6,7 @@
 use super::lock;
 use super::packet_socket::PacketSocket;
 use crate::datapath::Task;
-use crate::migration::{Backlog, Mirror, SentFrame, Unread};
+use crate::migration::{Backlog, Mirror, READS_IN_DOUBT, SentFrame, Unread};
 use crate::offload;
 use berth_node_base::readiness::register;
 use std::fs::File;
@@ -60,7 +60,7 @@ impl Capture {
 
 impl Backlog for Capture {
     fn measure(&self) -> Unread {
-        Unread { queued: self.tap.queued(), last_read: 1 }
+        Unread { queued: self.tap.queued(), in_doubt: READS_IN_DOUBT }
     }
 }
 

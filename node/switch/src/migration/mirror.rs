@@ -3,8 +3,8 @@
 //! QEMU chooses the moment of the final pause, and its queues are not part of the VM's state. So
 //! the recent frames are recorded, and the driver counts afterwards how many are still queued.
 //!
-//! A paused QEMU reads one more frame and keeps it. The switch cannot see whether the guest
-//! received the last frame that was read, so that frame is mirrored too and may arrive twice.
+//! The switch cannot see whether the guest received the last frames that QEMU read
+//! ([`READS_IN_DOUBT`]), so they are mirrored too and may arrive twice.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -13,9 +13,12 @@ use tokio::time::Instant;
 
 /// Maximum number of frames that the source records and the target holds. A tap queues as many.
 pub const FRAMES_MAX: usize = 1000;
+/// Reads whose frames a pausing QEMU may keep from the guest. It discards a frame that it reads while
+/// the vCPUs stop, and then reads and holds one more.
+pub const READS_IN_DOUBT: usize = 2;
 /// Maximum size of the recorded frames. A tap passes frames of up to 64 KiB.
 const BYTES_MAX: usize = 4 << 20;
-/// The last frame that QEMU read counts as received if it was sent this long before the pause.
+/// A frame that QEMU has read counts as received if it was sent this long before the pause.
 const READ_DELAY_MAX: Duration = Duration::from_millis(250);
 
 /// Records frames until the VM pauses, and passes them on afterwards.
@@ -47,8 +50,8 @@ pub trait Backlog: Send + Sync {
 pub struct Unread {
     /// Frames that QEMU has not read.
     pub queued: usize,
-    /// Frames before those, which QEMU got in its last read.
-    pub last_read: usize,
+    /// Frames before those, which QEMU got in its last [`READS_IN_DOUBT`] reads.
+    pub in_doubt: usize,
 }
 
 impl Mirror {
@@ -69,7 +72,7 @@ impl Mirror {
         let mut state = self.state();
         let recorded = std::mem::take(&mut state.recorded);
         let first_queued = recorded.len().saturating_sub(unread.queued);
-        let first_in_doubt = first_queued.saturating_sub(unread.last_read);
+        let first_in_doubt = first_queued.saturating_sub(unread.in_doubt);
         for (position, (sent_at, frame)) in recorded.into_iter().enumerate().skip(first_in_doubt) {
             if position >= first_queued || sent_at.elapsed().saturating_sub(pause) < READ_DELAY_MAX
             {
@@ -105,12 +108,12 @@ mod tests {
                 sender.send(bytes[0]).unwrap();
             }
         };
-        mirror.start(Unread { queued, last_read: 1 }, Duration::from_millis(30), Box::new(sink));
+        mirror.start(Unread { queued, in_doubt: 1 }, Duration::from_millis(30), Box::new(sink));
         receiver.try_iter().collect()
     }
 
     #[tokio::test(start_paused = true)]
-    async fn last_read_frame_is_mirrored_only_if_it_is_recent() {
+    async fn frame_in_doubt_is_mirrored_only_if_it_is_recent() {
         for (age_ms, expected) in [(270, vec![2, 3]), (290, vec![3])] {
             let mirror = Mirror::default();
             (1..=3).for_each(|number| mirror.push(SentFrame::Plain(vec![number])));

@@ -27,7 +27,7 @@ mod mirror;
 mod previous_hosts;
 
 pub use control::{MigrationLink, listen, serve};
-pub use mirror::{Backlog, Mirror, SentFrame, Unread};
+pub use mirror::{Backlog, Mirror, READS_IN_DOUBT, SentFrame, Unread};
 
 use super::fabric::{Fabric, FrameRoute, MigrationRole};
 use super::state::{NetworkState, NicSocketSpec};

@@ -1,6 +1,6 @@
 //! Tracks the frames on their way to one VM, so that a migration can count the unread ones.
 
-use crate::migration::{Backlog, Mirror, SentFrame, Unread};
+use crate::migration::{Backlog, Mirror, READS_IN_DOUBT, SentFrame, Unread};
 use std::collections::VecDeque;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd as _};
@@ -88,7 +88,7 @@ impl Backlog for Arc<SendQueue> {
         let unread = self.unread_datagrams(&state.sent).unwrap_or(0);
         let mut newest_first = state.sent.iter().rev().map(|datagram| datagram.frames);
         let queued = state.unsent + newest_first.by_ref().take(unread).sum::<usize>();
-        Unread { queued, last_read: newest_first.next().unwrap_or(0) }
+        Unread { queued, in_doubt: newest_first.take(READS_IN_DOUBT).sum() }
     }
 }
 

@@ -59,7 +59,7 @@ impl Host {
 
     /// Creates a VM without plugging it in.
     pub fn launch(&self, number: u8) -> Vm {
-        let socket_id = format!("{:02x}{number:02x}000000000000", self.id.as_bytes()[0]);
+        let socket_id = berth_node_base::randomness::word();
         let path =
             |end| nic_socket_directory(self.run_directory()).join(format!("{socket_id}.{end}"));
         let end = if self.uses_taps {

@@ -16,7 +16,7 @@ const MOVING: u8 = 2;
 const SOURCE: usize = 0;
 const TARGET: usize = 1;
 const THIRD: usize = 2;
-/// With so long a pause, the last frame that the source's VM read is always mirrored.
+/// With so long a pause, the last two frames that the source's VM read are always mirrored.
 const PAUSE: Duration = Duration::from_secs(3600);
 
 struct Cell {
@@ -111,7 +111,7 @@ async fn check_migration(with_taps: Option<usize>, order: [usize; 3]) {
     departure.paused(PAUSE).await.unwrap();
     cell.peers[THIRD].send(MOVING, 41..=50).await;
     arrival.resumed().await.unwrap();
-    cell.new.expect(3..=50).await;
+    cell.new.expect(2..=50).await;
     cell.check_connected(51).await;
     departure.left().await.unwrap();
     cell.check_connected(52).await;
@@ -183,23 +183,37 @@ async fn replies_reach_the_clients_of_published_ports_on_every_host() {
         let received = tokio::time::timeout(DEADLINE, client.recv(&mut [0; 16])).await;
         assert_eq!(received.expect("the reply arrives").unwrap(), 4);
     };
-    let mut requests = Vec::new();
-    for client in &clients {
-        requests.push(request(client, cell.old()).await);
-    }
-    let (mut departure, arrival) = cell.begin().await;
-    departure.paused(PAUSE).await.unwrap();
-    arrival.resumed().await.unwrap();
-    for (client, frame) in clients.iter().zip(requests) {
-        reply(client, &cell.new, frame).await;
-    }
-    departure.left().await.unwrap();
-    cell.replug().await;
-    for host in [TARGET, SOURCE, THIRD] {
+    let requests = async |vm: &Vm| {
+        let mut frames = Vec::new();
         for client in &clients {
-            reply(client, &cell.new, request(client, &cell.new).await).await;
+            frames.push(request(client, vm).await);
         }
-        cell.update_directory(host).await;
+        frames
+    };
+    let replies = async |vm: &Vm, frames: Vec<Vec<u8>>| {
+        for (client, frame) in clients.iter().zip(frames) {
+            reply(client, vm, frame).await;
+        }
+    };
+    // Each step happens between the requests and their replies. On the way back, the target still
+    // has return paths from the start.
+    for _ in 0..2 {
+        let frames = requests(cell.old()).await;
+        let (mut departure, arrival) = cell.begin().await;
+        departure.paused(PAUSE).await.unwrap();
+        arrival.resumed().await.unwrap();
+        replies(&cell.new, frames).await;
+        let frames = requests(&cell.new).await;
+        departure.left().await.unwrap();
+        cell.replug().await;
+        replies(&cell.new, frames).await;
+        for host in [TARGET, SOURCE, THIRD] {
+            let frames = requests(&cell.new).await;
+            cell.update_directory(host).await;
+            replies(&cell.new, frames).await;
+        }
+        cell.hosts.swap(SOURCE, TARGET);
+        cell.old = Some(std::mem::replace(&mut cell.new, cell.hosts[TARGET].launch(MOVING)));
     }
 }
 
