@@ -16,14 +16,15 @@ const SCRIPT: &str = "exec 3<&0; cat <&3 & \
                       exec redis-server --protected-mode no --dir /data --logfile /dev/null \
                       --save '' --appendonly yes --appendfsync always";
 
-/// Creates the Redis container with `port` published and stdin open. Returns its id.
-pub fn create(cell: &Cell, name: &str, port: u16) -> String {
+/// Creates the Redis container with `port` published, stdin open and further `options` of `docker
+/// create`. Returns its id.
+pub fn create(cell: &Cell, name: &str, port: u16, options: &[&str]) -> String {
     let docker = cell.docker(1);
     docker.ok(&["load", "-i", Cell::image_archive("redis").to_str().expect("a text path")]);
     docker.ok(&["volume", "create", name]);
     let (volume, publish) = (format!("{name}:/data"), format!("{port}:6379"));
     let create = ["create", "-i", "--name", name, "-m", "128m", "-v", &volume, "-p", &publish];
-    docker.ok(&[&create[..], &["redis", "sh", "-c", SCRIPT]].concat())
+    docker.ok(&[&create[..], options, &["redis", "sh", "-c", SCRIPT]].concat())
 }
 
 /// The statistics of one client that increments a Redis counter.
@@ -64,6 +65,11 @@ impl Counter {
 
     pub fn tally(&self) -> Tally {
         locked(&self.0).clone()
+    }
+
+    /// Returns the longest interval between two responses since the last call.
+    pub fn take_longest_wait(&self) -> Duration {
+        std::mem::take(&mut locked(&self.0).longest_wait)
     }
 
     /// Waits for five more responses.

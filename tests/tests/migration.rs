@@ -1,10 +1,11 @@
 //! A database migrates back and forth between hosts while clients use it and read its output. No
-//! connection breaks and no request or byte is lost, even if the link between the hosts or the
-//! leader fails.
+//! connection breaks and no request, datagram or byte is lost, even if the link between the hosts
+//! or the leader fails.
 //!
-//! Downtimes are printed, but never asserted.
+//! Downtimes and the clients' waits are printed, but never asserted.
 
 pub mod clients;
+mod datagrams;
 
 use std::io::Write as _;
 use std::net::SocketAddr;
@@ -19,6 +20,7 @@ use berth_tests::namespaces::ran_as_root;
 use berth_tests::redis::{self, Counter};
 use berth_tests::{by_length, wait};
 use clients::{Echo, Reader, Terminal};
+use datagrams::Datagrams;
 use serde_json::Value;
 
 const PORT_BASE: u16 = 27600;
@@ -38,6 +40,8 @@ struct Scenario {
     hosts: Vec<Host>,
     /// One Redis client for each host's published port.
     clients: Vec<Counter>,
+    /// One UDP client for each host's published port.
+    datagrams: Vec<Datagrams>,
     attached: Reader,
     echo: Echo,
     /// The lines written to the container's standard input.
@@ -51,7 +55,7 @@ fn live_migration_preserves_connections_requests_and_output() {
     }
     let _claims = Claims::begin();
     let cell = Cell::up_with("mg", PORT_BASE, &["--ports-at-hosts"]);
-    redis::create(&cell, "db", PORT);
+    redis::create(&cell, "db", PORT, &["-p", &format!("{PORT}:{}/udp", datagrams::ECHO_PORT)]);
     let leader = cell.leader();
     let replicas = (leader % 3 + 1, leader);
     let (docker, hosts) = (cell.docker(replicas.0), Host::all(&cell));
@@ -59,14 +63,26 @@ fn live_migration_preserves_connections_requests_and_output() {
 
     let attached = Reader::start(&cell, &docker, &["start", "-a", "-i", "db"]);
     attached.await_line("tick 0");
+    datagrams::start_echo_server(&docker, "db");
     let following = Reader::start(&cell, &docker, &["logs", "-f", "db"]);
     let (echo, terminal) = (Echo::start(&cell, &docker, "db"), Terminal::start(&docker, "db"));
     let client = |host: &Host| {
         Counter::start(&host.name, vec![SocketAddr::new(host.address, PORT)], TIMEOUT)
     };
+    let datagrams = |host: &Host| Datagrams::start(SocketAddr::new(host.address, PORT));
+    let datagrams = hosts.iter().map(datagrams).collect();
     let clients = hosts.iter().map(client).collect();
-    let mut scenario =
-        Scenario { cell, replicas, docker, hosts, clients, attached, echo, sent_lines: Vec::new() };
+    let mut scenario = Scenario {
+        cell,
+        replicas,
+        docker,
+        hosts,
+        clients,
+        datagrams,
+        attached,
+        echo,
+        sent_lines: Vec::new(),
+    };
     scenario.assert_serving();
     let epoch = scenario.ask(&["get", "container-vm", "db"])["epoch"].clone();
 
@@ -96,8 +112,6 @@ fn live_migration_preserves_connections_requests_and_output() {
             "{}: {tally:?}",
             host.name
         );
-        let (answers, longest) = (tally.answers, tally.longest_wait.as_millis());
-        eprintln!("through {}: {answers} answers, at most {longest} ms apart", host.name);
     }
 
     claim("the attach and logs -f clients received all of the output");
@@ -162,8 +176,9 @@ fn await_hypervisors(cell: &Cell, count: usize) {
 impl Scenario {
     fn check_under_load(&mut self) {
         claim("the database migrates back and forth under load");
-        let Scenario { cell, hosts, clients, attached, echo, sent_lines, .. } = self;
-        let check = || assert_container_serves(cell, clients, (attached, sent_lines), echo);
+        let Scenario { cell, hosts, clients, datagrams, attached, echo, sent_lines, .. } = self;
+        let check =
+            || assert_container_serves(cell, (clients, datagrams), (attached, sent_lines), echo);
         back_and_forth(cell, hosts, ("db", rounds(100)), check);
     }
 
@@ -272,14 +287,15 @@ impl Scenario {
 
     fn assert_serving(&mut self) {
         let input = (&mut self.attached, &mut self.sent_lines);
-        assert_container_serves(&self.cell, &self.clients, input, &self.echo);
+        assert_container_serves(&self.cell, (&self.clients, &self.datagrams), input, &self.echo);
     }
 }
 
-/// Asserts that the container accepts input, serves every client, and has exactly one hypervisor.
+/// Asserts that the container accepts input, serves every client without losing a datagram, and has
+/// exactly one hypervisor.
 fn assert_container_serves(
     cell: &Cell,
-    clients: &[Counter],
+    (clients, datagrams): (&[Counter], &[Datagrams]),
     (attached, sent_lines): (&mut Reader, &mut Vec<String>),
     echo: &Echo,
 ) {
@@ -290,6 +306,9 @@ fn assert_container_serves(
     sent_lines.push(line);
     echo.await_more();
     clients.iter().for_each(Counter::await_more);
+    let waits: Vec<_> = clients.iter().map(|it| it.take_longest_wait().as_millis()).collect();
+    eprintln!("longest gaps between responses, by host: {waits:?} ms");
+    datagrams.iter().for_each(Datagrams::assert_none_lost);
     await_hypervisors(cell, 1);
 }
 
