@@ -19,6 +19,7 @@ import commands
 import endpoints
 import nomad
 from harness import Figures, Setup, daemon, run, table, wait_until_idle
+from migration import migration
 
 
 def medians(setup: Setup, measure: Callable[[], Figures]) -> Figures:
@@ -118,7 +119,7 @@ def packing(setup: Setup) -> None:
                       "Hosts saved / moves: 1 %", "2 %", "5 %", "10 %"], rows)
 
 
-PARTS = {part.__name__: part for part in (docker, network, storage, disks, placement, decisions, packing)}
+PARTS = {part.__name__: part for part in (docker, network, migration, storage, disks, placement, decisions, packing)}
 
 
 def main() -> None:

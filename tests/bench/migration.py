@@ -1,0 +1,99 @@
+"""Measures the longest wait of Redis clients during a live migration."""
+import json
+import socket
+import time
+from concurrent.futures import ThreadPoolExecutor
+from statistics import median
+
+import endpoints
+from harness import Setup, run, table, wait_until
+
+PORT = 6379
+# Each client asks whether the key `stop` exists, and repeats that after this time until it does.
+SLEEP_SECONDS = 0.01
+# A measurement continues until the source has stopped forwarding frames.
+SETTLE_SECONDS = 3
+# The client in a container. It prints its longest wait in microseconds.
+CLIENT = f"""exec 3<>/dev/tcp/db/{PORT}; echo SET started 1 >&3; read -u 3 response; longest=0
+until [[ $response == :1* ]]; do
+    read -t {SLEEP_SECONDS} -u 3
+    sent=${{EPOCHREALTIME/.}}; echo EXISTS stop >&3; read -u 3 response || exit 1
+    (( wait = ${{EPOCHREALTIME/.}} - sent, longest = wait > longest ? wait : longest ))
+done; echo $longest"""
+
+
+def migration(setup: Setup) -> None:
+    rows: list[list[str | float]] = []
+    for driver in "kernel", "switch":
+        with endpoints.cell(setup, "redis", "--hosts=3", "--ports-at-hosts", f"--network-driver={driver}"):
+            address = start_containers(setup)
+            _, *idle = measure(setup, address, None)
+            samples = [measure(setup, address, host) for host in ["h2", "h1"] * setup.rounds]
+        downtimes, *waits = zip(*samples, strict=True)
+        for client, before, during in zip(["container on a third host", "published port"], idle, waits, strict=True):
+            rows.append([f"`{driver}`", client, len(samples), median(downtimes), max(downtimes),
+                         median(during), max(during), before])
+    table("Live migration as a Redis client sees it",
+          ["Driver", "Client", "Migrations", "Reported downtime ms, median", "Worst", "Longest wait ms, median", "Worst",
+           "Longest wait without a migration"], rows)
+
+
+def start_containers(setup: Setup) -> str:
+    """Starts Redis on h1 and an idle container on h3, and returns the address of h3."""
+    run("docker", "network", "create", "shop")
+    server = ["redis-server", "--protected-mode", "no", "--save", ""]
+    containers = ("db", "h1", ["-p", f"{PORT}:{PORT}", "redis", *server]), ("client", "h3", ["redis", "sleep", "infinity"])
+    for name, host, arguments in containers:
+        run("docker", "run", "-d", "--name", name, "-m", "128m", "--network", "shop", *arguments)
+        if json.loads(run(setup.berth, "get", "container-vm", name, "-o", "json"))["host"] != host:
+            migrate(setup, name, host)
+    wait_until("Redis", lambda: "Ready to accept" in run("docker", "logs", "db"))
+    stream_address: str = json.loads(run(setup.berth, "get", "host", "h3", "-o", "json"))["stream_address"]
+    return stream_address.rpartition(":")[0]
+
+
+def migrate(setup: Setup, name: str, host: str) -> float:
+    """Returns the downtime that berth reports, in milliseconds."""
+    return float(json.loads(run(setup.berth, "migrate", name, "--to", host, "-o", "json"))[0]["downtime_ms"])
+
+
+def measure(setup: Setup, address: str, target: str | None) -> tuple[float, float, float]:
+    """Migrates Redis to `target`, if given. Returns the downtime and each client's longest wait, in milliseconds."""
+    ask(address, "FLUSHALL")
+    with ThreadPoolExecutor() as pool:
+        inside = pool.submit(run, "docker", "exec", "client", "bash", "-c", CLIENT)
+        try:
+            wait_until("the client in the container", lambda: inside.done() or ask(address, "EXISTS started") == b":1")
+            outside = pool.submit(longest_wait, address)
+            downtime = migrate(setup, "db", target) if target else 0
+            time.sleep(SETTLE_SECONDS)
+        finally:
+            ask(address, "SET stop 1")
+        return downtime, int(inside.result()) / 1000, outside.result()
+
+
+def longest_wait(address: str) -> float:
+    """Runs the client of the published port, and returns its longest wait in milliseconds."""
+    longest, response = 0.0, b""
+    with socket.create_connection((address, PORT), timeout=60) as connection:
+        while response != b":1":
+            time.sleep(SLEEP_SECONDS)
+            sent = time.monotonic()
+            response = exchange(connection, "EXISTS stop")
+            longest = max(longest, time.monotonic() - sent)
+    return longest * 1000
+
+
+def ask(address: str, command: str) -> bytes:
+    with socket.create_connection((address, PORT), timeout=60) as connection:
+        return exchange(connection, command)
+
+
+def exchange(connection: socket.socket, command: str) -> bytes:
+    """Sends a command whose response is a status or an integer."""
+    connection.sendall(f"{command}\r\n".encode())
+    with connection.makefile("rb") as responses:
+        response = responses.readline().strip()
+    if not response.startswith((b"+", b":")):
+        raise RuntimeError(f"Redis answered `{command}` with {response!r}")
+    return response
