@@ -43,7 +43,7 @@ enum Step {
 }
 
 impl MigrationLink {
-    /// On the source, once the target is ready: prepares to mirror the VM's frames to the host `to`.
+    /// On the source, once the target is ready: prepares to mirror the VM's frames to `to`.
     pub async fn depart(
         run_directory: &Path,
         socket_id: String,

@@ -1,7 +1,7 @@
 //! The source's side of a migration: it mirrors the VM's frames, and then stands in for the VM.
 //!
-//! A VM that has left keeps its NIC socket in the fabric. Frames for it go to the target, and frames
-//! that the target relays are handled as if the VM had sent them here.
+//! A VM that has left keeps its NIC socket in the fabric. Frames for it go to the target, and
+//! frames that the target relays are handled as if the VM had sent them here.
 
 use super::message::{Message, VmTag};
 use super::{Backlog, Completion, Mirror, SentFrame, conflicts, locations};
@@ -139,8 +139,8 @@ impl Departure {
         !self.vm.nics.iter().any(is_reassigned) && !others.any(|(_, vm)| conflicts(vm, &self.vm))
     }
 
-    /// If the VM has left, adds its NIC socket to `state`, places it on the target, and restores the
-    /// networks and hosts that the directory dropped with it. Returns whether the VM has left.
+    /// If the VM has left, adds its NIC socket to `state`, places it on the target, and restores
+    /// the networks and hosts that the directory dropped with it. Returns whether the VM has left.
     pub fn extend(&self, state: &mut Arc<NetworkState>, own: Option<SwitchAddress>) -> bool {
         let Some(target) = self.target.filter(|_| self.has_left()) else { return false };
         let NetworkState { cables, directory, .. } = Arc::make_mut(state);

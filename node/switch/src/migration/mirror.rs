@@ -13,8 +13,8 @@ use tokio::time::Instant;
 
 /// Maximum number of frames that the source records and the target holds. A tap queues as many.
 pub const FRAMES_MAX: usize = 1000;
-/// Reads whose frames a pausing QEMU may keep from the guest. It discards a frame that it reads while
-/// the vCPUs stop, and then reads and holds one more.
+/// Reads whose frames a pausing QEMU may keep from the guest. It discards a frame that it reads
+/// while the vCPUs stop, and then reads and holds one more.
 pub const READS_IN_DOUBT: usize = 2;
 /// Maximum size of the recorded frames. A tap passes frames of up to 64 KiB.
 const BYTES_MAX: usize = 4 << 20;
@@ -100,7 +100,7 @@ mod tests {
     use super::*;
     use std::sync::mpsc;
 
-    /// Starts the mirror of a VM that paused 30 ms ago. Returns the first byte of each passed frame.
+    /// Starts the mirror of a VM that paused 30 ms ago. Returns each passed frame's first byte.
     fn mirrored(mirror: &Mirror, queued: usize) -> Vec<u8> {
         let (sender, receiver) = mpsc::channel();
         let sink = move |frame| match frame {
