@@ -291,6 +291,14 @@ impl Client {
         self.post_idempotent("/v1/capacity", request).await
     }
 
+    /// Like [`Self::capacity`], but simulates the loss of every host, however large the cell is.
+    pub async fn exact_capacity(
+        &self,
+        request: &CapacityRequest,
+    ) -> Result<CapacityView, ClientError> {
+        self.post_idempotent("/v1/capacity?exact=true", request).await
+    }
+
     /// Simulates the loss of hosts or the drain of a host, and returns where their workloads would
     /// be placed.
     pub async fn what_if(&self, request: &WhatIfRequest) -> Result<WhatIfView, ClientError> {

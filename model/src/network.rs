@@ -9,11 +9,13 @@
 //!
 //! For the networks that each host reaches, see [`crate::Supply`].
 
+mod address_ranges;
 mod directory;
 mod kept_addresses;
 mod name_servers;
 mod subnet;
 
+pub use address_ranges::{AddressRanges, AddressRangesUpdate};
 pub use directory::{
     Directory, DirectoryUpdate, HostAddresses, Neighbour, PortTarget, SwitchAddress,
 };
@@ -34,6 +36,9 @@ pub use crate::compat::in_network::*;
 
 /// Label of hosts whose nodes and switches support networks. The value is [`crate::volume::KNOWN`].
 pub const NETWORKS_LABEL: &str = "berth.networks";
+/// Label of hosts whose nodes accept an [`AddressRangesUpdate`]. The value is
+/// [`crate::volume::KNOWN`].
+pub const ADDRESS_RANGES_LABEL: &str = "berth.address-ranges";
 /// Host label with the host's [`SwitchAddress`].
 pub const SWITCH_LABEL: &str = "berth.switch";
 /// Host label with all of the host's addresses except loopback and link-local, separated by commas.

@@ -11,7 +11,7 @@ use crate::auth::certificate::Revocations;
 use crate::availability::witness::{LeaseObservation, LeaseWatch};
 use crate::cluster::host::HostFacts;
 use crate::ids::{CellId, ContainerId, Generation};
-use crate::network::DirectoryUpdate;
+use crate::network::{AddressRangesUpdate, DirectoryUpdate};
 use crate::report::Report;
 use crate::revision::Incarnation;
 use crate::units::Resources;
@@ -88,6 +88,9 @@ pub enum FromScheduler {
     /// Instructions on which datastore leases to watch and which fences to write. Sent only to
     /// hosts with [`crate::availability::FENCES_LABEL`].
     Watch(Box<LeaseWatch>),
+    /// The IPv4 addresses of all hosts. Sent before the directory that needs them, and only to hosts
+    /// with [`crate::network::ADDRESS_RANGES_LABEL`].
+    HostRanges(Box<AddressRangesUpdate>),
 }
 
 /// The addresses of a cell's schedulers and its certificate revocations, as of one log index.

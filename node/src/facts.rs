@@ -20,7 +20,8 @@ use berth_model::files::{FILES_LABEL, OFFLINE_COPIES_LABEL};
 use berth_model::migration::{MIGRATES_LABEL, MIRRORS_LABEL};
 use berth_model::monitoring::METRICS_LABEL;
 use berth_model::network::{
-    ADDRESSES_LABEL, NETWORKS_LABEL, OWN_PORTS_LABEL, SWITCH_LABEL, VXLAN_LABEL,
+    ADDRESS_RANGES_LABEL, ADDRESSES_LABEL, NETWORKS_LABEL, OWN_PORTS_LABEL, SWITCH_LABEL,
+    VXLAN_LABEL,
 };
 use berth_model::shared_volume::SHARED_VOLUMES_LABEL;
 use berth_model::volume::{BACKUPS_LABEL, KNOWN, VOLUMES_LABEL};
@@ -182,6 +183,7 @@ impl FactsCollector {
             publishing = publish_namespace.as_deref();
             if let Some(address) = switch {
                 labels.insert(NETWORKS_LABEL.to_owned(), KNOWN.to_owned());
+                labels.insert(ADDRESS_RANGES_LABEL.to_owned(), KNOWN.to_owned());
                 labels.insert(SWITCH_LABEL.to_owned(), address.to_string());
             }
             if let Some(vxlan) = vxlan {

@@ -16,7 +16,9 @@ use crate::options::BlockedDestinations;
 use crate::vm_settings::VmSettings;
 use berth_metrics::node::NodeMetrics;
 use berth_model::Attachments;
-use berth_model::network::{DirectoryUpdate, SwitchAddress};
+use berth_model::network::{
+    AddressRanges, AddressRangesUpdate, DirectoryUpdate, Subnet, SwitchAddress,
+};
 use berth_node_base::nic;
 use berth_node_hypervisor::qemu::nic_socket;
 use berth_node_switch::{
@@ -55,6 +57,10 @@ struct NetworksState {
     /// Addresses that the operator has configured as unreachable for guests. The schedulers'
     /// addresses are blocked in addition.
     closed: BTreeSet<IpAddr>,
+    /// Subnets that the operator has configured as unreachable for guests.
+    closed_subnets: BTreeSet<Subnet>,
+    /// The addresses of the cell's hosts. `None` until a leader has sent them.
+    host_ranges: Option<AddressRanges>,
     /// IDs of the NIC sockets of VMs that a previous node process started, and that this process
     /// has not yet plugged or unplugged. Their network configuration must be restored from the
     /// switch. `None` once the switch has reported its state.
@@ -76,6 +82,8 @@ impl Networks {
             locked: Mutex::new(NetworksState {
                 state,
                 closed: [].into(),
+                closed_subnets: [].into(),
+                host_ranges: None,
                 inherited_sockets: Some(inherited_sockets),
                 has_directory: false,
             }),
@@ -164,7 +172,10 @@ impl Networks {
     /// Applies a network directory update from the leader.
     pub fn update_directory(&self, update: DirectoryUpdate) {
         self.change(|locked| {
-            locked.has_directory = true;
+            // The leader sends the hosts' addresses first, so no subnet of the switch is needed now.
+            if !std::mem::replace(&mut locked.has_directory, true) && locked.host_ranges.is_none() {
+                locked.state.closed_subnets = locked.closed_subnets.clone();
+            }
             locked.state.directory.update(update);
         });
     }
@@ -177,12 +188,24 @@ impl Networks {
         });
     }
 
+    /// Blocks guest traffic to the cell's hosts, except to the published ports of the hosts in the
+    /// directory.
+    pub fn block_hosts(&self, update: AddressRangesUpdate) {
+        self.change(|locked| {
+            let ranges = locked.host_ranges.get_or_insert_default();
+            ranges.update(update);
+            let configured = locked.closed_subnets.iter().copied();
+            locked.state.closed_subnets = configured.chain(ranges.subnets()).collect();
+        });
+    }
+
     /// Blocks guest traffic to the destinations that the operator configured.
     pub fn block_destinations(&self, closed: &BlockedDestinations) {
         let BlockedDestinations { addresses, subnets } = closed.clone();
         self.change(|locked| {
             locked.state.closed.extend(&addresses);
-            locked.state.closed_subnets = subnets;
+            locked.state.closed_subnets.extend(&subnets);
+            locked.closed_subnets = subnets;
             locked.closed = addresses;
         });
     }
@@ -259,6 +282,10 @@ impl NetworksState {
         }
         if !self.has_directory {
             self.state.directory = applied.directory.clone();
+            // The hosts of other clusters stay blocked while there is no leader.
+            if self.host_ranges.is_none() {
+                self.state.closed_subnets.extend(&applied.closed_subnets);
+            }
         }
     }
 
@@ -433,6 +460,38 @@ mod tests {
         let desired = adopt_and_get_desired(&networks, Arc::default()).await;
         assert_eq!(desired.closed, [2, 9].map(|last| IpAddr::from([192, 0, 2, last])).into());
         assert_eq!(desired.closed_subnets, [subnet].into());
+    }
+
+    #[tokio::test]
+    async fn other_hosts_stay_blocked_across_a_node_restart() {
+        let run = tempfile::tempdir().unwrap();
+        let subnet = |last, prefix| Subnet { address: [192, 0, 2, last].into(), prefix };
+        let open = || {
+            let networks = Networks::open(run.path(), true);
+            let subnets = [subnet(16, 28)].into();
+            networks.block_destinations(&BlockedDestinations { addresses: [].into(), subnets });
+            networks
+        };
+        let hosts = |first, last| AddressRangesUpdate {
+            whole: true,
+            ranges: vec![([192, 0, 2, first].into(), Some([192, 0, 2, last].into()))],
+        };
+        let networks = open();
+        networks.block_hosts(hosts(1, 3));
+        let applied = adopt_and_get_desired(&networks, Arc::default()).await;
+        assert_eq!(applied.closed_subnets, [subnet(1, 32), subnet(2, 31), subnet(16, 28)].into());
+        let encoded = berth_wire::codec::encode(&*applied);
+        assert_eq!(
+            berth_wire::codec::decode(&encoded, encoded.len()).ok(),
+            Some((*applied).clone())
+        );
+
+        let networks = open();
+        let desired = adopt_and_get_desired(&networks, applied.clone()).await;
+        assert_eq!(desired.closed_subnets, applied.closed_subnets);
+        networks.block_hosts(hosts(4, 7));
+        networks.update_directory(DirectoryUpdate::default());
+        assert_eq!(networks.locked().state.closed_subnets, [subnet(4, 30), subnet(16, 28)].into());
     }
 
     #[tokio::test]

@@ -5,17 +5,25 @@
 //! container VMs fill a given share of them. Every second host has a label for local flash.
 
 use crate::cell::{self, Cell};
+use berth_model::SwitchAddress;
+use berth_model::availability::FENCES_LABEL;
 use berth_model::cluster::host::DatastoreFacts;
 use berth_model::command::{NewContainer, NewImage};
+use berth_model::container::device::DEVICES_LABEL;
 use berth_model::container::{ContainerSpec, NetworkMode};
 use berth_model::image::ImageConfig;
+use berth_model::migration::{MIGRATES_LABEL, MIRRORS_LABEL};
+use berth_model::network::{ADDRESS_RANGES_LABEL, ADDRESSES_LABEL, NETWORKS_LABEL, SWITCH_LABEL};
+use berth_model::volume::{KNOWN, VOLUMES_LABEL};
 use berth_model::{
     Bytes, ClusterPolicy, ContainerId, DatastoreId, Demand, HostFacts, HostId, ImageId, MilliCpus,
     Permille, Resources, Strategy, Supply,
 };
+use rand::RngCore as _;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 
 /// The levels of fault domains, outermost first.
 pub const ZONE: &str = "zone";
@@ -57,6 +65,8 @@ pub struct SyntheticCell {
     clusters: Option<u32>,
     capacity: Resources,
     datastore: Bytes,
+    /// Whether hosts report a switch, and support for volumes, fences and migrations.
+    is_equipped: bool,
 }
 
 impl SyntheticCell {
@@ -78,12 +88,17 @@ impl SyntheticCell {
         };
         let disk: Bytes = (0..vms.max(1)).map(|number| demand(number).disk).sum();
         let datastore = Bytes(disk.0.max(Bytes::gib(64).0));
-        Self { seed, hosts, clusters: None, capacity, datastore }
+        Self { seed, hosts, clusters: None, capacity, datastore, is_equipped: false }
     }
 
     /// Divides the hosts evenly among this many clusters.
     pub fn with_clusters(self, clusters: u32) -> Self {
         Self { clusters: Some(clusters), ..self }
+    }
+
+    /// Gives each host a switch, and support for volumes, fences and migrations.
+    pub fn equipped(self) -> Self {
+        Self { is_equipped: true, ..self }
     }
 
     fn cluster_count(&self) -> u32 {
@@ -119,7 +134,10 @@ impl SyntheticCell {
         HostFacts {
             cluster: cluster_name(cluster),
             datastores: datastores.collect(),
-            labels: labels(number),
+            labels: labels(number)
+                .into_iter()
+                .chain(self.is_equipped.then(|| equipment(number)).into_iter().flatten())
+                .collect(),
             supply: Supply { domain: domain(number), ..Supply::default() },
             ..cell::facts(format!("host-{number}"), self.capacity, VM_OVERHEAD)
         }
@@ -178,6 +196,28 @@ fn domain(number: u32) -> Vec<(String, String)> {
 fn labels(number: u32) -> BTreeMap<String, String> {
     let flash = number.is_multiple_of(2);
     flash.then(|| (FLASH.to_owned(), "yes".to_owned())).into_iter().collect()
+}
+
+/// Returns the labels that a real node reports. Each rack has a subnet of its own. Nothing connects
+/// to these addresses.
+fn equipment(number: u32) -> Vec<(String, String)> {
+    let address =
+        Ipv4Addr::from_bits(10 << 24 | (number / RACK_HOSTS) << 8 | (number % RACK_HOSTS + 1));
+    let mut key = [0; 32];
+    StdRng::seed_from_u64(number.into()).fill_bytes(&mut key);
+    let switch = SwitchAddress { address: (address, 7950).into(), key };
+    let features = [
+        ADDRESS_RANGES_LABEL,
+        DEVICES_LABEL,
+        FENCES_LABEL,
+        MIGRATES_LABEL,
+        MIRRORS_LABEL,
+        NETWORKS_LABEL,
+        VOLUMES_LABEL,
+    ];
+    let features = features.map(|label| (label, KNOWN.to_owned()));
+    let addresses = [(SWITCH_LABEL, switch.to_string()), (ADDRESSES_LABEL, address.to_string())];
+    features.into_iter().chain(addresses).map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
 pub fn cluster_name(number: u32) -> String {

@@ -1,4 +1,4 @@
-//! Tests of `berth bench`: cleanup after an interruption, and the storage and network benchmarks.
+//! Tests of `berth bench`: cleanup after an interruption, and the fleet, storage and network benchmarks.
 
 use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
@@ -47,6 +47,29 @@ fn interrupted_bench_leaves_no_process_or_file() {
         assert_eq!(schedulers(directory.path()), [""; 0], "{signal:?}");
         let left = fs::read_dir(directory.path()).expect("the directory is readable").count();
         assert_eq!(left, 0, "{signal:?}");
+    }
+}
+
+#[test]
+fn fleet_bench_recovers_from_a_lost_rack_a_drain_and_a_killed_leader() {
+    let bench = Command::new(from_environment("BERTH_BIN"))
+        .args([
+            "bench",
+            "fleet",
+            "--json",
+            "--hosts=100",
+            "--clusters=5",
+            "--vms=200",
+            "--tenants=20",
+        ])
+        .stdin(Stdio::null())
+        .stderr(Stdio::inherit())
+        .output()
+        .expect("BERTH_BIN names the berth binary");
+    assert!(bench.status.success(), "{}", String::from_utf8_lossy(&bench.stdout));
+    let cases = cases(bench.stdout);
+    for case in ["fill", "replace", "read", "lose rack", "drain cluster", "restart replica"] {
+        assert!(cases.contains(case), "{case} is not in {cases:?}");
     }
 }
 

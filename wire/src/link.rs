@@ -177,6 +177,19 @@ impl LinkSender {
         self.send_bytes(&codec::encode(message)).await
     }
 
+    /// Sends several messages with one write.
+    pub async fn send_all<T: Serialize>(&mut self, messages: &[T]) -> Result<(), LinkError> {
+        let mut frames = Vec::new();
+        for payload in messages.iter().map(codec::encode) {
+            if payload.len() > self.limit {
+                return Err(LinkError::TooLong { length: payload.len(), limit: self.limit });
+            }
+            frames.extend_from_slice(&frame::frame(&payload));
+        }
+        self.stream.write_all(&frames).await.map_err(LinkError::Io)?;
+        self.stream.flush().await.map_err(LinkError::Io)
+    }
+
     /// Sends an already encoded message, or raw bytes.
     pub async fn send_bytes(&mut self, payload: &[u8]) -> Result<(), LinkError> {
         if payload.len() > self.limit {

@@ -17,16 +17,17 @@ use berth_model::command::{CommandBody, Condition, NewImage, Principal};
 use berth_model::event::Subject;
 use berth_model::stream::{ImageTransferOrder, StreamRequest};
 use berth_model::{
-    ClusterId, DatastoreId, EndpointId, Host, HostState, Image, Rejection, RequestId,
+    ClusterId, DatastoreId, EndpointId, FeatureLevel, Host, HostState, Image, Rejection, RequestId,
 };
 use berth_scheduler::{Consistency, Fleet, Request, Scheduler, SubmitError};
-use berth_scheduler_core::placement::{PlacementQuery, scan};
+use berth_scheduler_core::placement::PlacementQuery;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 const SUBMIT_DEADLINE: Duration = Duration::from_secs(10);
 /// Maximum number of attempts to update an image record that is being modified concurrently.
-const TRIES: usize = 5;
+/// Each failed attempt means that another datastore was recorded.
+const TRIES: usize = 1000;
 
 /// Copies images to the datastores that need them.
 pub struct ImagePrefetcher<'a> {
@@ -53,9 +54,15 @@ impl ImagePrefetcher<'_> {
     /// Prefetches the image for a container VM that is about to be created. `query` is the
     /// placement query for the VM's datastore.
     pub async fn before_create(&self, fleet: &Fleet, image: &Image, query: &PlacementQuery<'_>) {
-        if !is_everywhere(fleet, image)
+        let is_readable = |cluster| is_readable_in(fleet, image, cluster);
+        let is_needless = is_everywhere(fleet, image)
+            || match query.demand.cluster {
+                Some(cluster) => is_readable(cluster),
+                None => fleet.clusters_of(query.endpoint).all(|cluster| is_readable(cluster.id)),
+            };
+        if !is_needless
             && let Some(datastore) =
-                scan::decide_datastore(fleet, &PlacementQuery { image: None, ..*query })
+                self.scheduler.best_datastore(&PlacementQuery { image: None, ..*query })
         {
             self.prefetch(fleet, image, datastore).await;
         }
@@ -90,14 +97,15 @@ impl ImagePrefetcher<'_> {
         image: &Image,
         to: DatastoreId,
     ) -> Result<(), PrefetchError> {
-        let sources =
-            || connected(fleet).filter_map(|host| Some((host, datastore_with_image(host, image)?)));
+        let with_image = |host| Some((host, datastore_with_image(host, image)?));
+        let anywhere =
+            || image.datastores.iter().flat_map(|id| connected(fleet, *id)).find_map(with_image);
         let reaches = |host: &&Host| host.facts.datastores.contains_key(&to);
-        let source = sources().find(|(host, _)| reaches(host)).or_else(|| sources().next());
+        let source = connected(fleet, to).find_map(with_image).or_else(anywhere);
         let (source, from) = source.ok_or(PrefetchError::Unavailable)?;
         // Requests for the same image and datastore choose the same host, which copies the image
         // once.
-        let target = if reaches(&source) { Some(source) } else { connected(fleet).find(reaches) };
+        let target = if reaches(&source) { Some(source) } else { connected(fleet, to).next() };
         let order = ImageTransferOrder {
             image: image.id,
             endpoint: image.meta.endpoint,
@@ -125,8 +133,12 @@ impl ImagePrefetcher<'_> {
             if found.datastores.contains(&to) {
                 return Ok(());
             }
-            let same = fleet.images_of(EndpointId::SYSTEM).filter(|image| image.id == id);
-            let modified = same.map(|image| image.meta.modified).max().unwrap_or(0);
+            let modified = if fleet.feature_level() >= FeatureLevel::EXTENSIONS {
+                found.meta.modified
+            } else {
+                let same = fleet.images_of(EndpointId::SYSTEM).filter(|image| image.id == id);
+                same.map(|image| image.meta.modified).max().unwrap_or(0)
+            };
             match self.submit(found, to, modified).await {
                 Err(SubmitError::Rejected(Rejection::ConditionFailed { .. })) => {}
                 submitted => return Ok(submitted?),
@@ -205,17 +217,21 @@ fn is_everywhere(fleet: &Fleet, image: &Image) -> bool {
 
 /// Whether some host reaches `datastore` but no datastore that holds the image.
 fn is_missing(fleet: &Fleet, image: &Image, datastore: DatastoreId) -> bool {
-    let Some(store) = fleet.datastore(datastore) else { return false };
-    let mut hosts = store.hosts.iter().filter_map(|id| fleet.host(*id));
     !image.datastores.contains(&datastore)
-        && hosts.any(|host| datastore_with_image(host, image).is_none())
+        && !fleet.clusters_at(datastore).all(|cluster| is_readable_in(fleet, image, cluster))
+        && fleet.hosts_at(datastore).any(|host| datastore_with_image(host, image).is_none())
+}
+
+/// Whether the image is on a datastore that every host of the cluster reaches.
+fn is_readable_in(fleet: &Fleet, image: &Image, cluster: ClusterId) -> bool {
+    fleet.is_any_shared_by(cluster, |id| image.datastores.contains(id))
 }
 
 /// Returns a datastore that the host reaches and that holds the image.
 fn datastore_with_image(host: &Host, image: &Image) -> Option<DatastoreId> {
-    image.datastores.iter().find(|id| host.facts.datastores.contains_key(*id)).copied()
+    host.facts.datastores.keys().find(|id| image.datastores.contains(*id)).copied()
 }
 
-fn connected(fleet: &Fleet) -> impl Iterator<Item = &Host> {
-    fleet.hosts().filter(|host| matches!(host.state, HostState::Connected { .. }))
+fn connected(fleet: &Fleet, datastore: DatastoreId) -> impl Iterator<Item = &Host> {
+    fleet.hosts_at(datastore).filter(|host| matches!(host.state, HostState::Connected { .. }))
 }

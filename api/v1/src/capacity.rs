@@ -5,6 +5,7 @@ use super::call::Call;
 use super::errors::{Problem, ProblemKind};
 use super::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
 use super::page::revision;
+use super::parameter::{Parameter, ParameterType};
 use super::request::reading;
 use super::what_if::run_query;
 use super::{lookup, resolve, show};
@@ -25,7 +26,11 @@ pub const OPERATIONS: &[Operation] = &[Operation {
     needs: RequiredAccess::Cell(Access::Viewer),
     tag: "capacity",
     summary: "Count how many more identical requests fit, now and after any one host fails.",
-    parameters: &[],
+    parameters: &[&[Parameter::query(
+        "exact",
+        ParameterType::Truth,
+        "Simulate the loss of every host. In a large cell, this can take minutes.",
+    )]],
     body: Some(Body {
         schema: schema_of::<CapacityRequest>,
         required: true,

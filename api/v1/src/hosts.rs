@@ -16,6 +16,7 @@ use berth_model::command::CommandBody;
 use berth_model::event::Subject;
 use berth_model::view::{HostPatch, HostView, ListView, bounds};
 use berth_model::{Access, EndpointId, Host, HostState};
+use berth_scheduler::Fleet;
 
 const NAME: Parameter = Parameter::path("host", bounds::NAME, "Name or id of a host.", "host-1");
 /// The host path parameter, with an unresponsive host as its OpenAPI example so that the example
@@ -160,26 +161,30 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
     let datastore =
         call.text("datastore").map(|name| lookup::datastore(fleet, name)).transpose()?;
     let datastore = datastore.map(|datastore| datastore.id);
-    let (state, maintenance) = (call.text("state"), call.text("maintenance"));
-    let matches = |host: &&Host| {
+    let [state, condition] = ["state", "condition"].map(|name| call.text(name).map(str::to_owned));
+    let maintenance = call.text("maintenance").map(|_| call.flag("maintenance"));
+    let matches = move |fleet: &Fleet, host: &Host| {
         let host_state = match host.state {
             HostState::Connected { .. } => "connected",
             HostState::Silent { .. } => "silent",
         };
         cluster.is_none_or(|cluster| cluster == host.cluster)
             && datastore.is_none_or(|id| host.facts.datastores.contains_key(&id))
-            && state.is_none_or(|state| state == host_state)
-            && call.text("condition").is_none_or(|word| word == show::condition(fleet, host).0)
-            && maintenance.is_none_or(|_| call.flag("maintenance") == host.maintenance)
+            && state.as_deref().is_none_or(|state| state == host_state)
+            && condition.as_deref().is_none_or(|word| word == show::condition(fleet, host).0)
+            && maintenance.is_none_or(|wanted| wanted == host.maintenance)
     };
-    let list = Page::read(&call, fleet)?.of_named(
-        fleet,
-        fleet.hosts().filter(matches),
-        |host| host.id.to_string(),
-        |host| &host.facts.name,
-        |host| &host.facts.labels,
-        |host| show::host(fleet, host),
-    );
+    let list = Page::in_background(&call, fleet, move |page, fleet| {
+        page.of_named(
+            fleet,
+            fleet.hosts().filter(|host| matches(fleet, host)),
+            |host| host.id.to_string(),
+            |host| &host.facts.name,
+            |host| &host.facts.labels,
+            |host| show::host(fleet, host),
+        )
+    })
+    .await?;
     Ok(read_response(&call, &reading, &list.revision.0, &list))
 }
 

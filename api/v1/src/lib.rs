@@ -24,6 +24,7 @@ mod console;
 mod container_networks;
 mod container_vms;
 mod datastores;
+mod departure;
 mod document;
 mod endpoint_networks;
 mod endpoint_policy;

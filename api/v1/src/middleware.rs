@@ -1,6 +1,7 @@
 //! Middleware for every request: request id, metrics, client identity and problem bodies.
 
 use super::Api;
+use super::departure::ClientSocket;
 use super::errors::PROBLEM_JSON;
 use actix_tls::accept::rustls_0_23::TlsStream;
 use actix_web::body::{BoxBody, MessageBody};
@@ -24,10 +25,15 @@ pub struct PresentedCertificate(pub Vec<u8>);
 /// Stores the client's identity in the connection's extensions. The TLS handshake has already
 /// verified any certificate.
 pub fn note_client(connection: &dyn Any, extensions: &mut Extensions) {
+    let secure = connection.downcast_ref::<TlsStream<TcpStream>>();
+    let tcp = connection.downcast_ref().or(secure.map(|stream| stream.get_ref().0));
+    if let Some(socket) = tcp.and_then(ClientSocket::of) {
+        extensions.insert(socket);
+    }
     if connection.is::<TcpStream>() {
         extensions.insert(Connection::Local);
     }
-    let Some(stream) = connection.downcast_ref::<TlsStream<TcpStream>>() else { return };
+    let Some(stream) = secure else { return };
     let certificates = stream.get_ref().1.peer_certificates();
     if let Some(first) = certificates.and_then(<[_]>::first) {
         extensions.insert(PresentedCertificate(first.to_vec()));

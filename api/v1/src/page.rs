@@ -14,6 +14,7 @@ use berth_scheduler::Fleet;
 use sha2::Digest as _;
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 const LIMIT_DEFAULT: u64 = 100;
 pub const LIMIT_MAX: u64 = 1000;
@@ -55,6 +56,17 @@ impl Page {
             search,
             by_name,
         })
+    }
+
+    /// Reads the page parameters and runs `list` on the blocking thread pool. Use this for a list that
+    /// may have to examine every host, container VM or volume.
+    pub async fn in_background<V: Send + 'static>(
+        call: &Call,
+        fleet: &Arc<Fleet>,
+        list: impl FnOnce(Page, &Fleet) -> ListView<V> + Send + 'static,
+    ) -> Result<ListView<V>, Problem> {
+        let (page, fleet) = (Page::read(call, fleet)?, Arc::clone(fleet));
+        super::in_background(move || list(page, &fleet)).await
     }
 
     /// Returns the requested page of `objects`, which must be sorted by id.

@@ -77,10 +77,13 @@ async fn ask(call: Call) -> Result<HttpResponse, Problem> {
     Ok(HttpResponse::Ok().json(view))
 }
 
-/// Runs a what-if query after acquiring a query permit.
+/// Runs a what-if query after acquiring a query permit. Stops if the client leaves.
 pub async fn run_query(call: &Call, query: WhatIfQuery) -> Result<Found, Problem> {
-    let _permit = call.api.query_permit().await?;
-    Ok(call.api.scheduler.what_if(query).await?)
+    call.unless_client_leaves(async {
+        let _permit = call.api.query_permit().await?;
+        Ok(call.api.scheduler.what_if_with(query, call.flag("exact")).await?)
+    })
+    .await
 }
 
 fn move_view(fleet: &Fleet, one: &Move) -> MoveView {

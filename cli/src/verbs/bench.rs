@@ -3,6 +3,7 @@
 //!
 //! The exit status is non-zero if a check fails, because the figures of such a run are invalid.
 
+mod fleet;
 mod network;
 mod tenants;
 
@@ -48,6 +49,11 @@ pub enum Case {
     /// Measures `docker ps` and placements. Fails if a median latency is more than 1.5 times as
     /// long in the shared cell.
     Tenants(tenants::Arguments),
+    /// Measure a large simulated cell through its public APIs.
+    ///
+    /// Fills the cell, replaces projects and times an operator's questions. It then loses a rack,
+    /// drains a cluster and kills the leader.
+    Fleet(fleet::Arguments),
     /// Measure disks, volumes and snapshots of a running cell.
     ///
     /// Compares them with the host and, optionally, a Docker Engine.
@@ -319,6 +325,7 @@ pub async fn run(case: Case) -> Result<()> {
             let directory = directory.unwrap_or_else(std::env::temp_dir);
             show(&place::run_beside_etcd(writes, &program()?, &etcd, &directory).await?, json)
         }
+        Case::Fleet(arguments) => fleet::run(arguments).await,
         Case::Tenants(arguments) => tenants::run(arguments).await,
         Case::Storage(StorageArguments { docker, engine, directory, volumes, seconds, json }) => {
             let directory = directory.unwrap_or_else(std::env::temp_dir);

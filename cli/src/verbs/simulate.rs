@@ -6,7 +6,7 @@
 use super::output;
 use anyhow::{Context, Result, ensure};
 use berth_cli_base::progress;
-use berth_simulate::place::FleetOptions;
+use berth_simulate::place::{FleetOptions, WorkloadOptions};
 use berth_simulate::simulation::{self, SimulationReport, SimulationVerdict, Trace};
 use berth_simulate::{ha, place};
 use clap::{Subcommand, value_parser};
@@ -31,7 +31,7 @@ pub enum Case {
     /// Run a large cell of simulated hosts in real time, to try the console.
     ///
     /// Prints the address of the API once all container VMs run. Ctrl-C removes the cell. The limit
-    /// of open files must exceed the number of hosts by up to 5,512.
+    /// of open files must exceed the number of hosts by about 1,000.
     #[command(after_help = "Examples:\n  \
         berth simulate fleet --hosts 1000 --vms 10000")]
     Fleet(FleetArguments),
@@ -48,6 +48,10 @@ pub struct FleetArguments {
     /// Number of clusters.
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = value_parser!(u32).range(1..=1000))]
     clusters: u32,
+    /// Number of tenants, whose container VMs have networks, ports, volumes, rules and health checks.
+    /// With 0, the endpoint `bench` owns container VMs that have none of these.
+    #[arg(long, value_name = "N", default_value_t = 0, value_parser = value_parser!(u32).range(0..=10_000))]
+    tenants: u32,
 }
 
 #[derive(Debug, clap::Args)]
@@ -84,8 +88,8 @@ pub async fn run(case: Case) -> Result<()> {
     }
 }
 
-async fn fleet(FleetArguments { hosts, vms, clusters }: FleetArguments) -> Result<()> {
-    let options = FleetOptions { hosts, vms, clusters };
+async fn fleet(FleetArguments { hosts, vms, clusters, tenants }: FleetArguments) -> Result<()> {
+    let options = WorkloadOptions { tenants, ..FleetOptions { hosts, vms, clusters }.into() };
     let mut print_result = Ok(());
     let ready = |api| print_result = output::line(&format!("export BERTH_API=http://{api}"));
     place::run_fleet(options, &super::bench::program()?, &std::env::temp_dir(), ready).await?;

@@ -29,7 +29,8 @@ pub struct Directory {
     /// The switch addresses of the hosts in this host's cluster, and of the hosts in other clusters
     /// that serve a published port together with this cluster.
     pub hosts: BTreeMap<HostId, SwitchAddress>,
-    /// The addresses of all hosts in the cell. Guests may reach them only on published ports.
+    /// The addresses of the hosts in `hosts`, which guests may reach only on published ports, and
+    /// those of other hosts that are not sent as [`super::AddressRanges`].
     pub addresses: BTreeMap<HostId, HostAddresses>,
 }
 

@@ -85,6 +85,11 @@ impl Session {
             }
             FromScheduler::Schedulers(schedulers) => self.update_schedulers(schedulers),
             FromScheduler::Watch(watch) => self.watch(*watch),
+            FromScheduler::HostRanges(update) => {
+                if matches!(self.state, SessionState::Registered { .. }) {
+                    self.dependencies.networks.block_hosts(*update);
+                }
+            }
             FromScheduler::Directory(update) => {
                 if matches!(self.state, SessionState::Registered { .. }) {
                     self.dependencies.networks.update_directory(*update);

@@ -8,6 +8,7 @@
 //! Does not: authorize callers; the listeners do.
 
 use super::clock;
+use super::lookup_index::LookupIndex;
 use super::machine::PublishedState;
 use super::placer::{PlaceRequest, Placers};
 use super::proposer::decode_answer;
@@ -18,15 +19,15 @@ use berth_metrics::scheduler::SchedulerMetrics;
 use berth_model::change::Change;
 use berth_model::command::{Command, CommandBody, Condition, Principal};
 use berth_model::{
-    CellId, ClusterId, EndpointId, Explanation, HostId, IdempotencyKey, Placement, Rejection,
-    RequestId, Revision, Timestamp,
+    CellId, ClusterId, DatastoreId, EndpointId, Explanation, HostId, IdempotencyKey, Placement,
+    Rejection, RequestId, Revision, Timestamp,
 };
 use berth_raft::{ProposeError, ReplicaHandle, Urgency};
 use berth_scheduler_core::fleet::{self, Fleet, format};
 use berth_scheduler_core::mobility::{self, Advice, DrainStatus, Usage};
 use berth_scheduler_core::placement::{self, Guides, PlacementQuery};
 use berth_scheduler_core::planner::placing::PlaceAnswer;
-use berth_scheduler_core::whatif::{self, WhatIfQuery};
+use berth_scheduler_core::whatif::{self, Effort, WhatIfQuery};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, Mutex};
@@ -128,6 +129,7 @@ struct SchedulerShared {
     published: PublishedState,
     reader: FleetReader,
     placers: Placers,
+    lookup: LookupIndex,
     usage: watch::Receiver<Usage>,
     metrics: SchedulerMetrics,
     nodes_address: SocketAddr,
@@ -142,6 +144,7 @@ pub(super) struct SchedulerParts {
     pub published: PublishedState,
     pub reader: FleetReader,
     pub placers: Placers,
+    pub lookup: LookupIndex,
     pub usage: watch::Receiver<Usage>,
     pub metrics: SchedulerMetrics,
     pub nodes_address: SocketAddr,
@@ -164,6 +167,7 @@ impl Scheduler {
             published: parts.published,
             reader: parts.reader,
             placers: parts.placers,
+            lookup: parts.lookup,
             usage: parts.usage,
             metrics: parts.metrics,
             nodes_address: parts.nodes_address,
@@ -356,12 +360,39 @@ impl Scheduler {
             .ok_or_else(|| Box::new(placement::explain(fleet, query, hosts)))
     }
 
+    /// Returns the best placement in this replica's newest fleet, without reserving it. Unlike
+    /// [`Scheduler::explain`], it does not scan the hosts.
+    pub fn best_placement(&self, query: &PlacementQuery<'_>) -> Option<Placement> {
+        self.shared.lookup.ask(|index| index.decide(query))
+    }
+
+    /// Returns the best datastore for a new container VM's delta disk in this replica's newest fleet.
+    pub fn best_datastore(&self, query: &PlacementQuery<'_>) -> Option<DatastoreId> {
+        self.shared.lookup.ask(|index| index.decide_datastore(query))
+    }
+
     /// Answers a what-if query against this replica's newest fleet, without changing anything. Runs
-    /// on a blocking thread, and may take seconds in a cell with many hosts.
+    /// on a blocking thread. Dropping the future stops the computation.
     pub async fn what_if(&self, query: WhatIfQuery) -> Result<whatif::WhatIfResult, ReadError> {
+        self.what_if_with(query, false).await
+    }
+
+    /// Like [`Scheduler::what_if`]. See [`Effort::is_exhaustive`].
+    pub async fn what_if_with(
+        &self,
+        query: WhatIfQuery,
+        is_exhaustive: bool,
+    ) -> Result<whatif::WhatIfResult, ReadError> {
         let fleet = Arc::clone(&self.shared.published.fleet.borrow());
-        let answering = tokio::task::spawn_blocking(move || whatif::answer(&fleet, &query));
-        answering.await.map_err(|_| ReadError::Stopped)
+        let (sender, answer) = tokio::sync::oneshot::channel();
+        tokio::task::spawn_blocking(move || {
+            let effort = Effort { is_exhaustive, is_cancelled: &|| sender.is_closed() };
+            if let Some(result) = whatif::answer_with(&fleet, &query, effort) {
+                // The caller may have left just now.
+                let _ = sender.send(result);
+            }
+        });
+        answer.await.map_err(|_| ReadError::Stopped)
     }
 
     /// Computes recommended VM migrations for a cluster on a blocking thread, without changing
@@ -456,6 +487,7 @@ impl Scheduler {
             reader: FleetReader::new(replica.clone(), published.clone()),
             published,
             placers: Placers::new(1, 1).0,
+            lookup: self.shared.lookup.clone(),
             usage: self.shared.usage.clone(),
             metrics: metrics.clone(),
             nodes_address: *nodes_address,

@@ -25,6 +25,7 @@ mod dispatcher;
 mod fence_command;
 pub mod handle;
 mod listener;
+mod lookup_index;
 pub mod machine;
 mod mailbox;
 mod mover;

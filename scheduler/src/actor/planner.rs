@@ -24,8 +24,7 @@ use std::time::Duration;
 const PAUSE: Duration = Duration::from_millis(100);
 /// Maximum number of `Place` commands in flight.
 const OPEN_PLANS: usize = 4;
-/// Interval between checks of whether the planner is idle. An idle planner is reset to free its
-/// placement index, which takes as much memory as the fleet.
+/// Interval at which an idle planner follows the fleet, so that it keeps no old state alive.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum time to wait for a committed command to appear in this replica's published fleet.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -243,13 +242,15 @@ impl PlannerActor {
         answers.iter().any(Result::is_ok)
     }
 
-    /// Frees the placement index if the planner has been idle.
-    fn reset_if_idle(&mut self, context: &mut Context<Self>) {
+    /// Keeps the placement index of an idle leader current. Building it anew would make the next
+    /// request's latency depend on the size of the cell.
+    fn follow_if_idle(&mut self, context: &mut Context<Self>) {
         let idle = !std::mem::take(&mut self.worked) && self.planner.open_plans() == 0;
-        if idle && self.published.fleet.borrow().unplaced_count() == 0 {
-            self.reset();
+        let fleet = Arc::clone(&self.published.fleet.borrow());
+        if idle && fleet.unplaced_count() == 0 && self.planner.has_index() {
+            self.planner.follow(&fleet, self.ticker.ms());
         }
-        context.run_later(IDLE_CHECK_INTERVAL, Self::reset_if_idle);
+        context.run_later(IDLE_CHECK_INTERVAL, Self::follow_if_idle);
     }
 }
 
@@ -259,7 +260,7 @@ impl Actor for PlannerActor {
     fn started(&mut self, context: &mut Self::Context) {
         context.add_stream(changes(self.published.fleet.clone()));
         context.add_stream(changes(self.published.reign.clone()));
-        context.run_later(IDLE_CHECK_INTERVAL, Self::reset_if_idle);
+        context.run_later(IDLE_CHECK_INTERVAL, Self::follow_if_idle);
     }
 }
 

@@ -4,6 +4,7 @@ use super::clock::millis;
 use super::dispatcher::{Dispatcher, StopDispatcher};
 use super::handle::{Scheduler, SchedulerParts};
 use super::listener::{self, ListenerContext};
+use super::lookup_index::LookupIndex;
 use super::machine::SchedulerMachine;
 use super::mover::MoverLoop;
 use super::node_session::NodeSessionContext;
@@ -141,6 +142,7 @@ pub async fn start(
         options.silent_after,
         options.fence_commands,
     );
+    let deferred_index = dispatcher.deferred_index.clone();
     let dispatcher = Dispatcher::start_in_arbiter(&dispatching.handle(), |_| dispatcher);
 
     let sessions: Vec<Arbiter> = (0..SESSION_ARBITERS).map(|_| Arbiter::new()).collect();
@@ -151,6 +153,7 @@ pub async fn start(
         dispatcher: dispatcher.clone(),
         usage_reports,
         silent_after: options.silent_after,
+        deferred_index,
     };
     let listener_context = ListenerContext { tls: tls.clone(), session: context };
     let handles = sessions.iter().map(Arbiter::handle).collect();
@@ -195,6 +198,8 @@ pub async fn start(
         tasks.push(tokio::spawn(backup_task).abort_handle());
     }
 
+    let lookup = LookupIndex::new(published.fleet.clone());
+    tasks.push(tokio::spawn(lookup.clone().follow()).abort_handle());
     arbiters.push(dispatching);
     arbiters.extend(sessions);
     let running = SchedulerTasks { dispatcher, tasks, arbiters };
@@ -204,6 +209,7 @@ pub async fn start(
         published,
         reader,
         placers,
+        lookup,
         usage,
         metrics,
         nodes_address,

@@ -3,7 +3,7 @@
 //! Guarantees: all files are stored in one directory. No child process outlives the benchmark,
 //! because a replica exits when its standard input closes.
 
-use super::image_streams::{self, NodeStreams};
+use super::node::streams::StreamListener;
 use super::node::{Node, NodeTotals};
 use super::orders::{Checked, Configuration, ReplicaCommand, ReplicaResponse};
 use super::{Options, PlaceError};
@@ -80,14 +80,7 @@ impl Cell {
         }
         let tally = Rc::new(NodeTotals::default());
         if options.has_sessions() {
-            start_nodes(
-                options.synthetic_cell().hosts(),
-                NodeStreams::None,
-                &authority,
-                directory,
-                &nodes,
-                &tally,
-            )?;
+            start_nodes(options.synthetic_cell().hosts(), &authority, directory, &nodes, &tally)?;
         }
         Ok(Cell { replicas, tally, directory: directory.to_owned() })
     }
@@ -214,21 +207,20 @@ impl Replica {
 /// Starts simulated nodes, each with its own certificate and session.
 pub fn start_nodes(
     hosts: impl Iterator<Item = (berth_model::HostId, berth_model::HostFacts)>,
-    streams: NodeStreams,
+
     authority: &Authority,
     directory: &Path,
     schedulers: &BTreeMap<u64, SocketAddr>,
     tally: &Rc<NodeTotals>,
 ) -> Result<(), PlaceError> {
     let folder = directory.join("nodes");
+    let streams = StreamListener::start()?;
     for (id, mut facts) in hosts {
         let identity = Identity::new(authority.cell(), Role::Node, id.to_string());
         let files = authority.issue_files(&identity, &[], &folder, &id.to_string())?;
         let tls = Tls::load(&files)?;
-        if streams == NodeStreams::Images {
-            facts.stream_address = image_streams::listen(tls.clone())?.to_string();
-        }
-        let node = Node::new(tls, facts, schedulers.clone(), Rc::clone(tally));
+        facts.stream_address = streams.add(tls.clone()).to_string();
+        let node = Node::new(id, tls, facts, schedulers.clone(), Rc::clone(tally));
         actix_rt::spawn(node.run());
     }
     Ok(())

@@ -21,7 +21,7 @@
 
 mod cell;
 mod http;
-mod image_streams;
+
 mod lifecycle;
 mod load;
 mod multi_cell;
@@ -34,6 +34,7 @@ mod restart;
 
 pub use http::fleet::FleetOptions;
 pub use http::tenants::TenantsOptions;
+pub use http::workload::WorkloadOptions;
 pub use replica::run as run_replica;
 
 use crate::report::BenchReport;
@@ -143,6 +144,8 @@ pub enum PlaceError {
     Scheduler(#[from] berth_scheduler::StartError),
     #[error("{hosts} hosts cannot fill {clusters} clusters; raise --hosts or lower --clusters")]
     EmptyClusters { hosts: u32, clusters: u32 },
+    #[error("tenants need at least {0} hosts per cluster; raise --hosts or lower --clusters")]
+    SmallClusters(u32),
 }
 
 impl PlaceError {
@@ -267,6 +270,18 @@ pub async fn run_tenants(
     .await
 }
 
+/// Measures a large cell through its public APIs: its workload, an operator's questions, and faults.
+pub async fn run_workload(
+    options: WorkloadOptions,
+    program: &Path,
+    directory: &Path,
+) -> Result<BenchReport, PlaceError> {
+    in_temp_dir(directory, async |work_dir| {
+        http::workload::run_bench(options, program, work_dir).await
+    })
+    .await
+}
+
 /// Runs `work` in a new temporary directory under `directory`. The directory and all child
 /// processes are gone afterwards, however the work ends, even after SIGINT or SIGTERM.
 async fn in_temp_dir(
@@ -294,13 +309,13 @@ async fn in_temp_dir(
 /// Runs a cell of simulated hosts until SIGINT or SIGTERM. Calls `ready` with the address of `/v1`
 /// once the container VMs are running.
 pub async fn run_fleet(
-    options: FleetOptions,
+    options: impl Into<WorkloadOptions>,
     program: &Path,
     directory: &Path,
     ready: impl FnOnce(std::net::SocketAddr),
 ) -> Result<(), PlaceError> {
     match in_temp_dir(directory, async |work_dir| {
-        Err(http::fleet::run(options, program, work_dir, ready).await)
+        Err(http::fleet::run(options.into(), program, work_dir, ready).await)
     })
     .await
     {

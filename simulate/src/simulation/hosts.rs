@@ -215,6 +215,7 @@ impl Host {
             FromScheduler::Heard { .. }
             | FromScheduler::Schedulers(_)
             | FromScheduler::Directory(_)
+            | FromScheduler::HostRanges(_)
             | FromScheduler::Watch(_) => {}
             FromScheduler::ReportKept { last } => {
                 self.outbox.acknowledge(last);

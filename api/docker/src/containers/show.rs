@@ -128,12 +128,19 @@ pub async fn list(call: &Call) -> Result<Answer, DockerError> {
             } else {
                 Sizes::new()
             };
-            let lines = selected.iter().map(|vm| {
-                let mut line = listing::summary(vm, &inspect_context(&view, vm), now);
-                disk_use::add_sizes(&mut line, &view, vm, &sizes);
-                line
-            });
-            Ok(answer::json(StatusCode::OK, &Value::Array(lines.collect())))
+            let ids: Vec<_> = selected.iter().map(|vm| vm.id).collect();
+            let view = view.clone();
+            // A long list takes a second to format, which must not delay other requests.
+            let format = move || {
+                let lines = ids.iter().filter_map(|id| view.fleet.container(*id)).map(|vm| {
+                    let mut line = listing::summary(vm, &inspect_context(&view, vm), now);
+                    disk_use::add_sizes(&mut line, &view, vm, &sizes);
+                    line
+                });
+                answer::json(StatusCode::OK, &Value::Array(lines.collect()))
+            };
+            let formatted = tokio::task::spawn_blocking(format).await;
+            formatted.map_err(|error| DockerError::internal(error.to_string()))
         }
         Err(invalid) => Err(invalid.into()),
     }

@@ -286,7 +286,7 @@ impl MountPlan {
         self.check(&existing, has_external_access(fleet, &spec.network))?;
         // A host that reaches the volumes must also reach the container's networks.
         let (mut demand, labels) = (fleet.demand_with_networks(spec), &spec.labels);
-        place::choose_stores(view, &mut demand, labels, &existing, &mut self.new)?;
+        place::choose_stores(scheduler, view, &mut demand, labels, &existing, &mut self.new)?;
         let disks = self.new.iter().map(|new| (new.name.as_str(), &new.store, new.size));
         let disks: Vec<_> = disks.collect();
         place::choose(scheduler, fleet, view.endpoint, &demand, labels, &existing, &disks).map_err(

@@ -95,8 +95,8 @@ pub async fn free_space(controllers: &Controllers, datastore: DatastoreId) {
         return;
     }
     let Some(datastore) = fleet.datastore(datastore) else { return };
-    let reaches = |host: &Host| host.facts.datastores.contains_key(&datastore.id);
-    let Some(host) = super::host_matching(fleet, "collect", reaches) else { return };
+
+    let Some(host) = super::host_among(fleet.hosts_at(datastore.id), "collect") else { return };
     let needed = fleet.needed_images(datastore.id).into_iter().collect();
     let request = StreamRequest::CollectImages { datastore: datastore.id, needed };
     if let Err(error) = request_collection(controllers, host, request, datastore.id).await {

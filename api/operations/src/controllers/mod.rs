@@ -72,8 +72,7 @@ impl Controllers {
 
 /// Returns a connected host that reaches the datastore and supports volumes.
 pub fn host_on(fleet: &Fleet, datastore: DatastoreId) -> Option<&Host> {
-    let mut hosts = fleet.datastore(datastore)?.hosts.iter().filter_map(|id| fleet.host(*id));
-    hosts.find(|host| can_serve_volumes(host))
+    fleet.hosts_at(datastore).find(|host| can_serve_volumes(host))
 }
 
 /// Whether the host is connected and its node supports volumes.
@@ -120,13 +119,18 @@ pub fn host_matching<'a>(
     purpose: &str,
     fits: impl Fn(&Host) -> bool,
 ) -> Option<&'a Host> {
+    host_among(fleet.hosts().filter(|host| fits(host)), purpose)
+}
+
+/// Like [`host_matching`], for the given hosts.
+pub fn host_among<'a>(hosts: impl Iterator<Item = &'a Host>, purpose: &str) -> Option<&'a Host> {
     let rank = |host: &&Host| -> [u8; 32] {
         let mut hash = Sha256::new();
         hash.update(host.id.as_bytes());
         hash.update(purpose);
         hash.finalize().into()
     };
-    fleet.hosts().filter(|host| is_in_service(host) && fits(host)).max_by_key(rank)
+    hosts.filter(|host| is_in_service(host)).max_by_key(rank)
 }
 
 /// Whether the host is connected and not in maintenance.

@@ -268,7 +268,10 @@ impl<'a> HostRequirements<'a> {
         if let Some(host) = previous_host.and_then(|id| fleet.host(id)).filter(qualifies) {
             return Some(host.id);
         }
-        let hosts: Vec<HostId> = fleet.hosts().filter(qualifies).map(|host| host.id).collect();
+        let hosts: Vec<HostId> = match self.datastores.first() {
+            Some(first) => fleet.hosts_at(*first).filter(qualifies).map(|host| host.id).collect(),
+            None => fleet.hosts().filter(qualifies).map(|host| host.id).collect(),
+        };
         let number: usize = volume.as_bytes().iter().map(|byte| usize::from(*byte)).sum();
         hosts.get(number.checked_rem(hosts.len())?).copied()
     }

@@ -11,7 +11,7 @@ use crate::listener::stopped;
 use crate::streams::StreamError;
 use berth_model::command::CommandBody;
 use berth_model::stream::{StreamRequest, VolumeStreamRequest};
-use berth_model::{DatastoreId, Host, Volume, VolumePlace, VolumeState};
+use berth_model::{DatastoreId, Host, Volume, VolumePlace};
 use berth_scheduler::Consistency;
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
@@ -54,12 +54,9 @@ async fn remove_all(controllers: &Controllers) {
     }
     let mut removed: BTreeMap<DatastoreId, Vec<(&Volume, &str)>> = BTreeMap::new();
     // A job or a file server may still write to the disk, so the deletion waits for them.
-    let is_deletable = |volume: &&Volume| {
-        volume.state == VolumeState::Removing
-            && volume.work().is_none()
-            && fleet.file_server(volume.id).is_none()
-    };
-    for volume in fleet.volumes().filter(is_deletable) {
+    let is_deletable =
+        |volume: &&Volume| volume.work().is_none() && fleet.file_server(volume.id).is_none();
+    for volume in fleet.removed_volumes().filter(is_deletable) {
         if let VolumePlace::Disk { datastore, folder } = &volume.place {
             removed.entry(*datastore).or_default().push((volume, folder));
         }

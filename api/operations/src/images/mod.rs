@@ -19,7 +19,7 @@ pub mod registry;
 pub mod remove;
 pub mod save;
 
-use crate::controllers::{host_matching, is_in_service};
+use crate::controllers::{host_among, host_matching, is_in_service};
 use crate::{Context, OperationError, View};
 use berth_model::command::{CommandBody, NewImage};
 use berth_model::stream::LoadedImage;
@@ -37,7 +37,11 @@ pub fn host_on<'a>(
     purpose: &str,
 ) -> Result<&'a Host, OperationError> {
     let reaches = |host: &Host| datastores.iter().all(|id| host.facts.datastores.contains_key(id));
-    host_matching(fleet, purpose, reaches).ok_or_else(|| {
+    let host = match datastores.first() {
+        Some(first) => host_among(fleet.hosts_at(*first).filter(|host| reaches(host)), purpose),
+        None => host_matching(fleet, purpose, reaches),
+    };
+    host.ok_or_else(|| {
         OperationError::unavailable(
             "no connected host can access the image store; check that a node \
              is running",
@@ -51,8 +55,10 @@ pub fn image_store(view: &View) -> Result<DatastoreId, OperationError> {
     let fleet: &Fleet = &view.fleet;
     let store = fleet.endpoint(view.endpoint).and_then(|endpoint| endpoint.image_store);
     let reach = |id: DatastoreId| {
-        let hosts = fleet.datastore(id).into_iter().flat_map(|found| found.hosts.iter());
-        let hosts = hosts.filter_map(|id| fleet.host(*id));
+        if !fleet.clusters_at(id).any(|cluster| fleet.allows_cluster(view.endpoint, cluster)) {
+            return 0;
+        }
+        let hosts = fleet.hosts_at(id);
         let is_own = |host: &&Host| fleet.allows_cluster(view.endpoint, host.cluster);
         hosts
             .filter(is_own)
@@ -73,9 +79,7 @@ pub fn datastore_of(
     fleet: &Fleet,
     image: &berth_model::Image,
 ) -> Result<DatastoreId, OperationError> {
-    let reached = |id: &&DatastoreId| {
-        fleet.hosts().any(|host| is_in_service(host) && host.facts.datastores.contains_key(*id))
-    };
+    let reached = |id: &&DatastoreId| fleet.hosts_at(**id).any(is_in_service);
     image.datastores.iter().find(reached).copied().ok_or_else(|| {
         OperationError::unavailable(format!(
             "no connected host can access image {}",

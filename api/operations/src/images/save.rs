@@ -3,7 +3,7 @@
 
 use super::{Committer, datastore_of, format_id};
 use crate::containers::download::{Chunks, send_archive};
-use crate::controllers::host_matching;
+use crate::controllers::host_among;
 use crate::translate::container::removal::name_of;
 use crate::translate::image::platform;
 use crate::translate::image::reference::{self, Reference};
@@ -79,7 +79,9 @@ fn host_reaching_all<'a>(
         };
         images.iter().map(found).collect()
     };
-    let host = host_matching(fleet, purpose, |host| on(host).is_some())?;
+    let first = fleet.image(endpoint, *images.first()?)?;
+    let hosts = first.datastores.iter().flat_map(|id| fleet.hosts_at(*id));
+    let host = host_among(hosts.filter(|host| on(host).is_some()), purpose)?;
     Some((host, on(host)?))
 }
 

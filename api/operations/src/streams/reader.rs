@@ -22,6 +22,6 @@ pub fn disk_reader<'a>(
     let reaches = |host: &&Host| host.facts.datastores.contains_key(&datastore) && fits(host);
     let connected = |host: &&Host| matches!(host.state, HostState::Connected { .. });
     let preferred = preferred.and_then(|id| fleet.host(id)).filter(reaches);
-    let any = || fleet.hosts().filter(reaches).find(connected);
+    let any = || fleet.hosts_at(datastore).filter(reaches).find(connected);
     preferred.filter(connected).or_else(any).or(preferred)
 }

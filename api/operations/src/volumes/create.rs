@@ -96,9 +96,10 @@ fn place_standalone(
     });
     let mut demand = Demand { cluster: new.cluster.or(default), ..Demand::default() };
     let labels = BTreeMap::new();
-    place::choose_stores(view, &mut demand, &labels, &[], std::slice::from_mut(new))?;
-    let disks = [(new.name.as_str(), &new.store, new.size)];
     let scheduler = &context.operations.scheduler;
+    place::choose_stores(scheduler, view, &mut demand, &labels, &[], std::slice::from_mut(new))?;
+    let disks = [(new.name.as_str(), &new.store, new.size)];
+
     place::choose(scheduler, &view.fleet, view.endpoint, &demand, &labels, &[], &disks)
         .map(|mut places| places.remove(0))
         .map_err(|explanation| OperationError::no_room("hold the volume", &explanation, ""))

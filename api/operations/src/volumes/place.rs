@@ -46,7 +46,8 @@ pub fn choose(
             new.into_iter().chain(existing.iter().filter_map(|volume| existing_disk(volume)));
         let demand = Demand { disks: disks.collect(), ..on_capable_hosts(demand) };
         let query = PlacementQuery::create(endpoint, &demand, labels, None);
-        chosen = scheduler.explain(fleet, &query, Explanation::HOSTS_MAX)?.disks;
+        let explained = || scheduler.explain(fleet, &query, Explanation::HOSTS_MAX);
+        chosen = scheduler.best_placement(&query).map_or_else(explained, Ok)?.disks;
     }
     let mut chosen = chosen.into_iter();
     let owner = fleet.endpoint(endpoint).map_or("", |found| found.name.as_str());
@@ -70,6 +71,7 @@ pub fn choose(
 /// a volume's store depends on the cluster, first chooses the best cluster and writes it to
 /// `demand`.
 pub fn choose_stores(
+    scheduler: &Scheduler,
     view: &View,
     demand: &mut Demand,
     labels: &BTreeMap<String, String>,
@@ -90,9 +92,11 @@ pub fn choose_stores(
         let with_disks = Demand { disks, ..on_capable_hosts(demand) };
         let now = PlacementQuery::run(view.endpoint, &with_disks, labels, None);
         let ever = PlacementQuery::create(view.endpoint, &with_disks, labels, None);
-        let best = [now, ever]
-            .into_iter()
-            .find_map(|query| scan::decide_among(fleet, &Guides::default(), &query, is_candidate));
+        let best = [now, ever].into_iter().find_map(|query| {
+            let best =
+                Some(scheduler.best_placement(&query)?).filter(|place| is_candidate(place.host));
+            best.or_else(|| scan::decide_among(fleet, &Guides::default(), &query, is_candidate))
+        });
         demand.cluster = best.and_then(|place| fleet.host(place.host)).map(|host| host.cluster);
     }
     match demand.cluster {

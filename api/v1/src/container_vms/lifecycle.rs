@@ -228,8 +228,13 @@ async fn follow_start(
     turn: StartTurn,
 ) {
     let starter = context.image_prefetcher();
-    let started =
-        starter.await_start(id, index, turn, |fleet| outcome::started(fleet, id, index, None));
+    // Stop once the VM has a host, because every waiting task is woken by every change of the fleet.
+    let is_placed = |fleet: &Fleet| fleet.container(id).is_some_and(|vm| outcome::is_up(&vm.state));
+    let check = |fleet: &Fleet| match is_placed(fleet) {
+        true => Some(StartOutcome::Ran),
+        false => outcome::started(fleet, id, index, None),
+    };
+    let started = starter.await_start(id, index, turn, check);
     if tokio::time::timeout(limit, started).await.is_err() {
         tracing::debug!(container = %id.short(), "no longer following a slow start");
     }

@@ -28,6 +28,7 @@ use super::request::{WriteRequest, newest, read_response, reading, write_respons
 use berth_api_operations::containers::run;
 use berth_api_operations::volumes;
 use berth_model::view::ContainerVmOptions;
+use berth_scheduler::Fleet;
 use selected::Selected;
 
 use super::{Api, lookup, show};
@@ -290,28 +291,31 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
         })
         .transpose()?;
     let datastore = datastore.map(|datastore| datastore.id);
-    let state = call.text("state");
+    let state = call.text("state").map(str::to_owned);
     let system_only = call.text("endpoint").is_some() && owner == EndpointId::SYSTEM;
-    let matches = |vm: &&ContainerVm| {
+    let matches = move |fleet: &Fleet, vm: &ContainerVm| {
         let vm_host = vm.state.charged().map(|(host, _)| host).or(vm.last_host);
         let in_cluster = || fleet.cluster_of(vm).map(|cluster| cluster.id);
         (!system_only || vm.endpoint() == EndpointId::SYSTEM)
             && host.is_none_or(|host| vm_host == Some(host))
             && datastore.is_none_or(|id| vm.datastore == Some(id))
             && cluster.is_none_or(|cluster| in_cluster() == Some(cluster))
-            && state.is_none_or(|state| vm.state.name() == state)
+            && state.as_deref().is_none_or(|state| vm.state.name() == state)
     };
     let mut selected = call.text("fields").into_iter().flat_map(|names| names.split([',', '.']));
     let in_full = selected.any(|name| ["spec", "nics"].contains(&name));
     let view = if in_full { show::container_vm_in_full } else { show::container_vm };
-    let list = Page::read(&call, fleet)?.of_named(
-        fleet,
-        fleet.containers_of(owner).filter(matches),
-        |vm| vm.id.to_string(),
-        |vm| &vm.name,
-        |vm| vm.labels(),
-        |vm| view(fleet, vm),
-    );
+    let list = Page::in_background(&call, fleet, move |page, fleet| {
+        page.of_named(
+            fleet,
+            fleet.containers_of(owner).filter(|vm| matches(fleet, vm)),
+            |vm| vm.id.to_string(),
+            |vm| &vm.name,
+            |vm| vm.labels(),
+            |vm| view(fleet, vm),
+        )
+    })
+    .await?;
     Ok(read_response(&call, &reading, &list.revision.0, &list))
 }
 

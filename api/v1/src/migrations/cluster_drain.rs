@@ -3,6 +3,7 @@
 use crate::call::Call;
 use crate::clusters::gone;
 use crate::errors::{Problem, ProblemKind};
+use crate::in_background;
 use crate::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
 use crate::parameter::{Parameter, WRITE};
 use crate::request::{WriteRequest, newest, reading};
@@ -72,8 +73,11 @@ pub const OPERATIONS: &[Operation] = &[
 async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let fleet = reading(&call).await?.fleet;
     let cluster = lookup::cluster(&fleet, call.path("cluster"))?.id;
-    let _permit = call.api.query_permit().await?;
-    left(&call, fleet, cluster).await
+    call.unless_client_leaves(async {
+        let _permit = call.api.query_permit().await?;
+        left(&call, fleet, cluster).await
+    })
+    .await
 }
 
 async fn drain(call: Call) -> Result<HttpResponse, Problem> {
@@ -114,16 +118,21 @@ async fn left(call: &Call, fleet: Arc<Fleet>, id: ClusterId) -> Result<HttpRespo
         let status = call.api.scheduler.drain_status(fleet.clone(), host.id).await?;
         left.extend(status.into_iter().flat_map(|it| show::host_drain(&fleet, host.id, &it).left));
     }
-    let is_bound = |vm: &&ContainerVm| {
-        matches!(vm.state, VmState::Created | VmState::Exited { .. } | VmState::Waiting { .. })
-            && !fleet.is_relocatable(vm)
-            && vm.datastore.is_some_and(|delta| fleet.clusters_at(delta).eq([id]))
-    };
+    let snapshot = Arc::clone(&fleet);
+    let stopped = in_background(move || {
+        let is_bound = |vm: &&ContainerVm| {
+            matches!(vm.state, VmState::Created | VmState::Exited { .. } | VmState::Waiting { .. })
+                && !snapshot.is_relocatable(vm)
+                && vm.datastore.is_some_and(|delta| snapshot.clusters_at(delta).eq([id]))
+        };
+        snapshot.containers().filter(is_bound).count()
+    })
+    .await?;
     Ok(HttpResponse::Ok().json(ClusterDrainView {
         cell: show::cell_name(&fleet),
         cluster: cluster.name.clone(),
         draining: cluster.drain.is_some(),
         left,
-        stopped: u32::try_from(fleet.containers().filter(is_bound).count()).unwrap_or(u32::MAX),
+        stopped: u32::try_from(stopped).unwrap_or(u32::MAX),
     }))
 }

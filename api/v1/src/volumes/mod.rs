@@ -186,19 +186,22 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
     let datastore = datastore.map(|datastore| datastore.id);
     let vm = call.text("container").map(|name| lookup::container_vm(&call.caller, fleet, name));
     let mounted = vm.transpose()?.map(|vm| vm.spec.all_volumes().collect::<Vec<_>>());
-    let matches = |volume: &&berth_model::Volume| {
+    let matches = move |volume: &&berth_model::Volume| {
         (all || volume.endpoint() == owner)
             && datastore.is_none_or(|id| volume.datastore() == Some(id))
             && mounted.as_ref().is_none_or(|mounted| mounted.contains(&volume.id))
     };
-    let list = Page::read(&call, fleet)?.of_named(
-        fleet,
-        fleet.volumes().filter(matches),
-        |volume| volume.id.to_string(),
-        |volume| &volume.name,
-        |volume| &volume.meta.labels,
-        |volume| show::volume(fleet, volume),
-    );
+    let list = Page::in_background(&call, fleet, move |page, fleet| {
+        page.of_named(
+            fleet,
+            fleet.volumes().filter(matches),
+            |volume| volume.id.to_string(),
+            |volume| &volume.name,
+            |volume| &volume.meta.labels,
+            |volume| show::volume(fleet, volume),
+        )
+    })
+    .await?;
     Ok(read_response(&call, &reading, &list.revision.0, &list))
 }
 

@@ -26,6 +26,9 @@ pub struct CapacityArguments {
     /// Stop counting once this many container VMs fit.
     #[arg(long)]
     most: Option<u64>,
+    /// Simulate the failure of every host. In a large cell, this can take minutes.
+    #[arg(long)]
+    exact: bool,
     #[command(flatten)]
     connection: Connection,
 }
@@ -74,7 +77,11 @@ pub async fn capacity(arguments: CapacityArguments) -> Result<()> {
         endpoint: arguments.endpoint,
         most: arguments.most,
     };
-    let response = with_host_reasons(arguments.connection.client()?.capacity(&request).await)?;
+    let client = arguments.connection.client()?;
+    let response = with_host_reasons(match arguments.exact {
+        true => client.exact_capacity(&request).await,
+        false => client.capacity(&request).await,
+    })?;
     show_capacity(&response, arguments.connection.output)
 }
 
@@ -90,7 +97,7 @@ fn show_capacity(response: &CapacityView, format: Format) -> Result<()> {
     let Some(loss) = &response.after_loss else { return Ok(()) };
     let tried = match loss.exact {
         true => format!("all {} hosts tried", loss.tried),
-        false => format!("the {} largest hosts tried", loss.tried),
+        false => format!("the {} largest hosts tried; --exact tries all", loss.tried),
     };
     output::line(&format!(
         "after the worst single host failure ({}): {} fit, and {} of its own cannot be placed \

@@ -180,7 +180,7 @@ impl Fleet {
 
     fn container_in(&mut self, index: u64, vm: &ContainerVm, before: Option<&ContainerVm>) {
         self.account_container(vm, before, Way::In);
-        self.index_container(index, vm);
+        self.index_container(index, vm, before);
         if !before.is_some_and(|before| has_same_leases(before, vm)) {
             self.indexes.add_leases(vm);
         }

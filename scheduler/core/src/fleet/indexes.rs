@@ -9,7 +9,9 @@
 use super::accounting::waits_for_place;
 use super::events::state_code;
 use super::host_loads::HostLoadTable;
+use super::network::directory_index::DirectoryIndex;
 use super::network::leases::AddressLease;
+use super::network::neighbours::has_same_entries;
 use super::network::ports::{PublishedPorts, ServingClusters};
 use super::rules::{HostPosition, Levels, RuleMatch};
 use super::{Fleet, hash};
@@ -18,6 +20,7 @@ use berth_model::{
     Bytes, ClusterId, ContainerId, ContainerVm, DatastoreId, EndpointId, Host, HostAllocations,
     HostId, HostPort, HostState, ImageId, NetworkId, PortRange, Protocol, Reservation,
     ReservationId, Resources, SwitchAddress, Timestamp, Usage, VmState, Volume, VolumeId,
+    VolumeState,
 };
 use imbl::{OrdMap, OrdSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -38,16 +41,22 @@ pub(super) struct Indexes {
     /// Container VMs in the state `Pending` or `Waiting`.
     pub unplaced: OrdSet<QueuePosition>,
     pub unplaced_of: OrdMap<EndpointId, OrdSet<QueuePosition>>,
+    /// Container VMs that were preempted.
+    pub displaced: OrdSet<ContainerId>,
     /// Container VMs that are being removed, and whose files no connected host reaches.
     pub unassigned_removals: OrdSet<ContainerId>,
     /// The container VMs that reference each volume. Unused volumes have no entry.
     pub volume_users: OrdMap<VolumeId, OrdSet<ContainerId>>,
+    /// Volumes in the state `Removing`.
+    pub removed_volumes: OrdSet<VolumeId>,
     /// Volumes with a job in progress.
     pub busy_volumes: OrdSet<VolumeId>,
     /// Space charged to volumes, by endpoint and volume store label. Has no zero entries.
     pub store_usage: OrdMap<(EndpointId, String), Bytes>,
     pub containers: OrdSet<(EndpointId, ContainerId)>,
     pub images: OrdSet<(EndpointId, ImageId)>,
+    /// The number of container VMs of each image. Has no zero entries.
+    pub image_users: OrdMap<ImageId, u32>,
     /// For each endpoint that is limited to some clusters, the placement rule that enforces the
     /// limit.
     pub endpoint_scopes: OrdMap<EndpointId, RuleMatch>,
@@ -74,6 +83,7 @@ pub(super) struct Indexes {
     pub free_ports: OrdMap<Protocol, u16>,
     /// The container VMs that are running or starting on each network, by address.
     pub neighbours: OrdMap<(NetworkId, Ipv4Addr), Arc<Neighbour>>,
+    pub directory: DirectoryIndex,
     /// The cluster and switch address of each host.
     pub switches: OrdMap<HostId, (ClusterId, SwitchAddress)>,
     pub switch_keys: OrdSet<([u8; 32], HostId)>,
@@ -208,10 +218,11 @@ impl Indexes {
         }
     }
 
-    /// Indexes a container VM by its endpoint and volumes. A volume is never removed from an
+    /// Indexes a container VM by its endpoint, image and volumes. A volume is never removed from an
     /// existing VM.
     pub fn add_user(&mut self, vm: &ContainerVm) {
         self.containers.insert((vm.endpoint(), vm.id));
+        *self.image_users.entry(vm.spec.image).or_default() += 1;
         for id in vm.spec.all_volumes() {
             self.volume_users.entry(id).or_default().insert(vm.id);
         }
@@ -219,6 +230,9 @@ impl Indexes {
 
     pub fn take_user(&mut self, vm: &ContainerVm) {
         self.containers.remove(&(vm.endpoint(), vm.id));
+        if let Some(count) = self.image_users.remove(&vm.spec.image).filter(|count| *count > 1) {
+            self.image_users.insert(vm.spec.image, count - 1);
+        }
         for id in vm.spec.all_volumes() {
             let Some(users) = self.volume_users.get_mut(&id) else { continue };
             users.remove(&vm.id);
@@ -229,6 +243,9 @@ impl Indexes {
     }
 
     pub fn add_volume(&mut self, volume: &Volume) {
+        if volume.state == VolumeState::Removing {
+            self.removed_volumes.insert(volume.id);
+        }
         if volume.work().is_some() {
             self.busy_volumes.insert(volume.id);
         }
@@ -241,6 +258,7 @@ impl Indexes {
 
     pub fn take_volume(&mut self, volume: &Volume) {
         self.busy_volumes.remove(&volume.id);
+        self.removed_volumes.remove(&volume.id);
         let store = (volume.endpoint(), volume.store.clone());
         let Some(usage) = self.store_usage.get_mut(&store) else { return };
         *usage -= volume.charge();
@@ -260,6 +278,9 @@ impl Indexes {
         if is_unassigned_removal(&vm.state) {
             self.unassigned_removals.insert(vm.id);
         }
+        if vm.displaced {
+            self.displaced.insert(vm.id);
+        }
         self.counts[usize::from(state_code(&vm.state))] += 1;
     }
 
@@ -278,6 +299,9 @@ impl Indexes {
         }
         if is_unassigned_removal(&vm.state) {
             self.unassigned_removals.remove(&vm.id);
+        }
+        if vm.displaced {
+            self.displaced.remove(&vm.id);
         }
         self.counts[usize::from(state_code(&vm.state))] -= 1;
     }
@@ -324,9 +348,17 @@ impl Fleet {
         self.indexes.host_changes.insert((index, id));
     }
 
-    pub(super) fn index_container(&mut self, index: u64, vm: &ContainerVm) {
+    /// Adds `vm` to the indexes. `before` is the version of the VM that was just removed from them.
+    pub(super) fn index_container(
+        &mut self,
+        index: u64,
+        vm: &ContainerVm,
+        before: Option<&ContainerVm>,
+    ) {
         self.indexes.add_container(vm);
-        self.announce(vm);
+        if !before.is_some_and(|before| has_same_entries(before, vm)) {
+            self.announce(vm);
+        }
         let Some(host) = assigned_host(&vm.state) else { return };
         if let Some(record) = self.hosts.get_mut(&host).filter(|it| !it.vms.contains(&vm.id)) {
             Arc::make_mut(record).vms.insert(vm.id);
@@ -343,7 +375,9 @@ impl Fleet {
         after: Option<&ContainerVm>,
     ) {
         self.indexes.take_container(vm);
-        self.withdraw(vm);
+        if !after.is_some_and(|after| has_same_entries(vm, after)) {
+            self.withdraw(vm);
+        }
         let Some(host) = assigned_host(&vm.state) else { return };
         if after.is_some_and(|after| assigned_host(&after.state) == Some(host)) {
             return;
@@ -391,7 +425,7 @@ impl Fleet {
         }
         let containers: Vec<Arc<ContainerVm>> = self.containers.values().cloned().collect();
         for vm in containers {
-            self.index_container(self.index, &vm);
+            self.index_container(self.index, &vm, None);
             self.indexes.add_user(&vm);
             self.indexes.add_leases(&vm);
             if let Some(id) = vm.reservation.filter(|id| self.reservations.contains_key(id)) {

@@ -17,6 +17,7 @@
 mod accounting;
 pub mod admit;
 mod auth;
+mod bounds;
 mod cell;
 mod cluster;
 mod compat;
@@ -45,8 +46,10 @@ mod stored_text;
 pub mod testing;
 #[cfg(test)]
 mod tests;
+mod visits;
 mod volume;
 
+pub(crate) use bounds::HostBound;
 pub use cell::replica_info::ReplicaInfo;
 pub use cell::roll_call::{ORPHAN_OF, RollCall};
 pub use cluster::datastores::DatastoreProblems;
@@ -60,9 +63,13 @@ pub use host_loads::{HostLoad, LoadChange};
 pub use indexes::{ClusterLoad, HostCounts};
 pub use keys::TRANSIENT;
 pub use network::NetworkLocations;
+pub(crate) use network::directory_index::{Members, Switches};
 pub(crate) use network::ports::{PublishedPorts, ServingClusters};
 pub(crate) use projection::ProjectedHostLoad;
 pub use query::{Prefixed, ReservationsByHost};
+#[cfg(any(test, feature = "testing"))]
+pub use visits::count_visits;
+pub(crate) use visits::visit;
 pub use volume::server_steps::FileServerStep;
 
 use auth::revocations::RevocationList;
@@ -196,7 +203,7 @@ impl Fleet {
             return Err(Rejection::DeadlinePassed);
         }
         if let Some(condition) = condition {
-            self.check_condition(condition)?;
+            self.check_condition(endpoint, condition)?;
         }
         let at = ApplyContext { index: self.index, time: self.time, endpoint };
         let change = self.apply_body(at, body)?;
@@ -237,13 +244,21 @@ impl Fleet {
 
     /// Checks the precondition of a conditional command. A missing object has the modification
     /// index 0.
-    fn check_condition(&self, condition: Condition) -> Result<(), Rejection> {
+    fn check_condition(&self, endpoint: EndpointId, condition: Condition) -> Result<(), Rejection> {
         let modified = match condition.subject {
             Subject::Cluster(id) => self.cluster(id).map(|one| one.meta.modified),
             Subject::Host(id) => self.host(id).map(|one| one.meta.modified),
             Subject::Datastore(id) => self.datastore(id).map(|one| one.meta.modified),
             Subject::Endpoint(id) => self.endpoint(id).map(|one| one.meta.modified),
             Subject::Image(id) => {
+                // Tenants share image ids, so a tenant's condition may name its own record alone.
+                let own = self
+                    .images
+                    .get(&(id, endpoint))
+                    .filter(|own| !own.removed && own.meta.modified == condition.modified);
+                if own.is_some() && self.feature_level >= FeatureLevel::EXTENSIONS {
+                    return Ok(());
+                }
                 let owners = self.images_of(EndpointId::SYSTEM).filter(|image| image.id == id);
                 owners.map(|image| image.meta.modified).max()
             }

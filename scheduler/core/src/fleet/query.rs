@@ -103,10 +103,11 @@ impl Fleet {
     }
 
     pub fn hosts(&self) -> impl ExactSizeIterator<Item = &Host> {
-        self.hosts.values().map(|record| &record.host)
+        self.hosts.values().inspect(|_| super::visit()).map(|record| &record.host)
     }
 
     pub fn host(&self, id: HostId) -> Option<&Host> {
+        super::visit();
         self.hosts.get(&id).map(|record| &record.host)
     }
 
@@ -200,7 +201,7 @@ impl Fleet {
 
     /// All container VMs, including VMs that are being removed, ordered by id.
     pub fn containers(&self) -> impl ExactSizeIterator<Item = &ContainerVm> {
-        self.containers.values().map(AsRef::as_ref)
+        self.containers.values().inspect(|_| super::visit()).map(AsRef::as_ref)
     }
 
     /// An endpoint's container VMs, or all VMs for `EndpointId::SYSTEM`. Omits VMs that are being
@@ -225,6 +226,7 @@ impl Fleet {
     /// Looks up a container VM, even if it is being removed, because waiting clients need its exit
     /// status.
     pub fn container(&self, id: ContainerId) -> Option<&ContainerVm> {
+        super::visit();
         self.containers.get(&id).map(AsRef::as_ref)
     }
 
@@ -332,6 +334,16 @@ impl Fleet {
             }
         }
         networks
+    }
+
+    /// The volumes that were removed, but whose disks are not deleted yet.
+    pub fn removed_volumes(&self) -> impl Iterator<Item = &berth_model::Volume> {
+        self.indexes.removed_volumes.iter().filter_map(|id| self.volume(*id))
+    }
+
+    /// The container VMs that were preempted.
+    pub(crate) fn displaced(&self) -> impl Iterator<Item = ContainerId> {
+        self.indexes.displaced.iter().copied()
     }
 
     /// The pending and waiting container VMs, by descending priority and then oldest first.

@@ -340,7 +340,7 @@ impl<'a> Round<'a> {
         let ids = target.moves.iter().map(|one| one.container);
         let without =
             self.projected.without(&ids.clone().map(Victim::ContainerVm).collect::<Vec<_>>());
-        let mut failover = FailoverCapacity::of(&without);
+        let mut failover = FailoverCapacity::of_clusters(&without, cluster.into_iter());
         let newcomers =
             ids.filter_map(|id| MemberSpec::of_container(self.projected.container(id)?));
         for (newcomer, ticket) in newcomers.zip(0..) {

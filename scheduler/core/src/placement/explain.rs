@@ -10,12 +10,22 @@ use crate::fleet::Fleet;
 use crate::fleet::rules::MatchedRules;
 use berth_model::placement::explanation::{PlacementRefusal, Relaxation};
 use berth_model::placement::reservation::Victim;
-use berth_model::{Explanation, Host};
+use berth_model::{Cluster, Explanation, Host};
 use std::borrow::Cow;
 
 /// Returns how many hosts each filter refused, the reasons for the first `hosts_max` hosts, and the
 /// smallest change that would make the request fit. Call it when no host passes the filters.
 pub fn explain(fleet: &Fleet, query: &PlacementQuery<'_>, hosts_max: usize) -> Explanation {
+    explain_with(fleet, query, hosts_max, true)
+}
+
+/// Like [`explain`]. Searches for the smallest change, which costs the most, only if `suggests`.
+pub(crate) fn explain_with(
+    fleet: &Fleet,
+    query: &PlacementQuery<'_>,
+    hosts_max: usize,
+    suggests: bool,
+) -> Explanation {
     let replaced_reservation = query.instead_of.filter(|id| fleet.reservation(*id).is_some());
     let fleet = match replaced_reservation {
         Some(id) => Cow::Owned(fleet.without(&[Victim::Reservation(id)])),
@@ -35,12 +45,17 @@ pub fn explain(fleet: &Fleet, query: &PlacementQuery<'_>, hosts_max: usize) -> E
             }
         }
     }
+    if !suggests {
+        return explanation;
+    }
     let needs_only_failover_capacity = judge.has_refused_for_failover
         && relax::fits_without_admission(&fleet, &query.admission_request(&matched));
     explanation.relaxation = if needs_only_failover_capacity {
         Some(Relaxation::WithoutAdmission)
     } else {
-        relax::smallest(&fleet, query, &matched, !judge.failover.is_empty())
+        let is_tracked = |it: &Cluster| FailoverCapacity::is_needed_for(&it.policy.admission);
+        let checks_failover = query.is_under_admission() && fleet.clusters().any(is_tracked);
+        relax::smallest(&fleet, query, &matched, checks_failover)
     };
     explanation
 }
@@ -56,16 +71,16 @@ pub(super) struct HostJudge<'a> {
 
 impl<'a> HostJudge<'a> {
     pub fn new(fleet: &'a Fleet, query: &'a PlacementQuery<'a>, matched: &'a MatchedRules) -> Self {
-        let failover = match query.is_under_admission() {
-            true => FailoverCapacity::of(fleet),
-            false => FailoverCapacity::default(),
-        };
+        let failover = FailoverCapacity::default();
         HostJudge { fleet, query, matched, failover, has_refused_for_failover: false }
     }
 
     pub fn admit(&mut self, host: &Host) -> Result<(), PlacementRefusal> {
         let HostJudge { fleet, query, matched, .. } = *self;
         fleet.admit(host, &query.admission_request(matched))?;
+        if query.is_under_admission() {
+            self.failover.track(fleet, host.cluster);
+        }
         if self.failover.is_empty() {
             return Ok(());
         }

@@ -1,5 +1,5 @@
-//! The full scan, which checks every host of the fleet. It is the reference for the placement
-//! index.
+//! The full scan, which checks every host that a request may use. It is the reference for the
+//! placement index.
 //!
 //! Guarantees: it uses the same filters as apply and the same scores as the placement index.
 //!
@@ -15,8 +15,9 @@ use crate::fleet::{Fleet, HostLoad};
 use berth_model::cluster::Strategy;
 use berth_model::cluster::host::NumaNodes;
 use berth_model::placement::reservation::{Placement, Victim};
-use berth_model::{Datastore, DatastoreId, Host, HostId, Reservation, Resources};
+use berth_model::{Cluster, Datastore, DatastoreId, Host, HostId, Reservation, Resources};
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 /// Chooses the best host and its best datastores. A request that takes over a reservation gets the
 /// reserved host, or the best other host if the reserved host refuses it.
@@ -40,24 +41,24 @@ pub fn decide_among(
 ) -> Option<Placement> {
     let matched = query.matched(fleet);
     let request = query.admission_request(&matched);
-    let hosts = fleet.hosts().filter(|host| query.within.is_none_or(|only| only == host.cluster));
+    let hosts = fleet.hosts_in(fleet.admission_bound(&request, query.within));
+    let hosts = hosts.filter(|host| query.within.is_none_or(|only| only == host.cluster));
     let admitted = hosts.filter(|host| wanted(host.id) && fleet.admit(host, &request).is_ok());
     let scored = admitted.filter_map(|host| {
         let chosen = datastore::choose(fleet, host, query, &matched)?;
         let score = host_score(fleet, guides, host, query, &matched, &chosen);
         Some((score.key(), score::host_order(host), host, chosen))
     });
-    let mut failover_capacity = if query.is_under_admission() {
-        FailoverCapacity::of(fleet)
-    } else {
-        FailoverCapacity::default()
-    };
-    let (_, _, host, chosen) = if failover_capacity.is_empty() {
+    let is_tracked = |it: &Cluster| FailoverCapacity::is_needed_for(&it.policy.admission);
+    let checks_failover = query.is_under_admission() && fleet.clusters().any(is_tracked);
+    let (_, _, host, chosen) = if !checks_failover {
         scored.min_by_key(|(key, order, ..)| (*key, *order))?
     } else {
         let mut scored: Vec<_> = scored.collect();
         scored.sort_by_key(|(key, order, ..)| (*key, *order));
+        let mut failover_capacity = FailoverCapacity::default();
         scored.into_iter().find(|(_, _, host, chosen)| {
+            failover_capacity.track(fleet, host.cluster);
             let overhead = host.facts.vm_overhead;
             let newcomer = query.newcomer(overhead, chosen.delta, &chosen.disks);
             failover_capacity.admit(fleet, host, &newcomer).is_ok()
@@ -117,8 +118,14 @@ pub fn decide_datastore(fleet: &Fleet, query: &PlacementQuery<'_>) -> Option<Dat
         });
         Some((distance, datastore_score(fleet, datastore, query, &matched)?))
     };
-    let candidates = fleet.datastores().filter(|it| pinned.is_none_or(|pinned| pinned == it.id));
-    candidates.filter_map(rank).min().map(|(_, score)| score.datastore)
+    let best = |ids: BTreeSet<DatastoreId>| {
+        let ids = ids.into_iter().filter(|id| pinned.is_none_or(|pinned| pinned == *id));
+        ids.filter_map(|id| rank(fleet.datastore(id)?)).min().map(|(_, score)| score.datastore)
+    };
+    best(reservation.and_then(|it| it.place.delta).into_iter().collect()).or_else(|| {
+        let hosts = fleet.hosts_in(fleet.admission_bound(&query.admission_request(&matched), None));
+        best(hosts.flat_map(|host| host.facts.datastores.keys().copied()).collect())
+    })
 }
 
 fn host_score(

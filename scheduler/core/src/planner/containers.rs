@@ -116,6 +116,11 @@ impl Planner {
         self.queue.len()
     }
 
+    /// Whether the planner has followed a fleet.
+    pub fn has_index(&self) -> bool {
+        self.index.is_some()
+    }
+
     pub fn open_plans(&self) -> usize {
         self.open.len()
     }
@@ -194,15 +199,27 @@ impl Planner {
         }
     }
 
+    /// Creates a planner for `fleet` that reuses an index without pending decisions.
+    pub(crate) fn with_index(mut index: PlacementIndex, fleet: &Arc<Fleet>) -> Planner {
+        let mut planner = Planner::default();
+        index.sync(fleet);
+        planner.begin(index, 0);
+        planner
+    }
+
+    fn begin(&mut self, index: PlacementIndex, now: u64) {
+        let fleet = Arc::clone(index.fleet());
+        self.index = Some(index);
+        for vm in fleet.unplaced() {
+            self.consider(vm, now);
+        }
+        self.preemptions.find(&fleet);
+    }
+
     /// Updates the placement index and the queue to `fleet`.
     pub fn follow(&mut self, fleet: &Arc<Fleet>, now: u64) {
         let Some(index) = &mut self.index else {
-            self.index = Some(PlacementIndex::new(Arc::clone(fleet)));
-            for vm in fleet.unplaced() {
-                self.consider(vm, now);
-            }
-            self.preemptions.find(fleet);
-            return;
+            return self.begin(PlacementIndex::new(Arc::clone(fleet)), now);
         };
         if index.fleet().index() >= fleet.index() {
             self.refresh();

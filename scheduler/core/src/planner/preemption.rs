@@ -30,8 +30,7 @@ impl Preemptions {
     /// Records the container VMs that an earlier Raft leader preempted and that have not left their
     /// host yet.
     pub fn find(&mut self, fleet: &Fleet) {
-        let leaving = fleet.containers().filter(|vm| vm.displaced && is_on(fleet, vm.id, None));
-        self.leaving = leaving.map(|vm| vm.id).collect();
+        self.leaving = fleet.displaced().filter(|id| is_on(fleet, *id, None)).collect();
     }
 
     /// Whether a new preemption may start on this host. Requires that no other preemption is in

@@ -1,9 +1,10 @@
 //! The capacity query: counts how many more placements of one shape fit.
 
-use super::{ByCluster, moves};
+use super::simulation::Simulation;
+use super::{Effort, moves};
 use crate::fleet::Fleet;
 use crate::placement::{PlacementIndex, PlacementQuery};
-use berth_model::{ClusterId, Demand, EndpointId, Host, HostId, HostState, PlacementSpec};
+use berth_model::{Demand, EndpointId, Host, HostId, HostState, PlacementSpec};
 use std::cmp::Reverse;
 use std::sync::Arc;
 
@@ -13,6 +14,10 @@ const DECISIONS_MAX: u64 = 2_000_000;
 /// Minimum number of host losses that a capacity query simulates, even if that exceeds
 /// `DECISIONS_MAX`.
 const LOSSES_MIN: u64 = 8;
+/// Number of host losses that a capacity query simulates at most in a cell with more hosts than
+/// [`EXACT_HOSTS_MAX`], unless it is exhaustive.
+const LOSSES_MAX: u64 = 16;
+const EXACT_HOSTS_MAX: u64 = 256;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Capacity {
@@ -22,7 +27,7 @@ pub struct Capacity {
     pub now: u64,
     /// For each cluster, the number of additional VMs of the queried size that fit if only that
     /// cluster is used.
-    pub clusters: ByCluster,
+    pub clusters: super::ByCluster,
     /// The capacity that remains after the worst loss of a single host. `None` if no host is
     /// connected.
     pub after_loss: Option<AfterLoss>,
@@ -46,60 +51,68 @@ pub struct AfterLoss {
 pub(super) fn answer(
     fleet: &Arc<Fleet>,
     endpoint: EndpointId,
-    spec: &Arc<PlacementSpec>,
+    spec: &PlacementSpec,
     max: u64,
+    effort: Effort<'_>,
 ) -> Capacity {
+    let room = |index: &mut PlacementIndex, spec: &PlacementSpec| {
+        let query = PlacementQuery::hold(endpoint, spec);
+        let sum = index.sum_room(&query);
+        sum.unwrap_or_else(|| index.try_room(&query, max, effort.is_cancelled)).min(max)
+    };
     let mut index = PlacementIndex::new(Arc::clone(fleet));
-    let now = index.room_for(&PlacementQuery::hold(endpoint, spec), max);
-    let clusters = fleet
-        .clusters()
-        .filter(|cluster| spec.demand.cluster.is_none_or(|wanted| wanted == cluster.id))
-        .map(|cluster| (cluster.id, room_in(&mut index, endpoint, spec, cluster.id, max)))
-        .collect();
-    let after_loss = worst_loss(fleet, endpoint, spec, now, max);
+    let now = room(&mut index, spec);
+    let clusters = fleet.clusters().map(|cluster| cluster.id);
+    let clusters = clusters.filter(|id| spec.demand.cluster.is_none_or(|wanted| wanted == *id));
+    let in_cluster = |id| {
+        let demand = Demand { cluster: Some(id), ..spec.demand.clone() };
+        (id, room(&mut index, &PlacementSpec { demand, labels: spec.labels.clone() }))
+    };
+    let clusters = clusters.map(in_cluster).collect();
+    let is_summed = index.sum_room(&PlacementQuery::hold(endpoint, spec)).is_some();
+    let (hosts, exact) =
+        hosts_to_lose(fleet, &spec.demand, if is_summed { 0 } else { now }, effort);
+    let (tried, mut losses) = (hosts.len() as u64, Vec::new());
+    for host in hosts.into_iter().take_while(|_| !(effort.is_cancelled)()) {
+        let mut after =
+            Simulation::of(Arc::clone(fleet)).unless(effort.is_cancelled).with_index(index);
+        moves::fail_over(&mut after, &[host]);
+        let lost = fleet.placed_on(host);
+        let homeless = lost.filter(|vm| moves::arrival(&after.fleet, vm.id, host).is_none());
+        let homeless = homeless.count() as u64;
+        index = after.into_index();
+        losses.push(AfterLoss { host, fit: room(&mut index, spec), homeless, tried, exact });
+        // An unfinished preemption still holds capacity in the index.
+        if index.has_tickets() {
+            index = PlacementIndex::new(Arc::clone(fleet));
+        }
+    }
+    let after_loss = losses.into_iter().min_by_key(|it| (it.fit, Reverse(it.homeless), it.host));
     Capacity { revision_index: fleet.index(), now, clusters, after_loss }
 }
 
-fn room_in(
-    index: &mut PlacementIndex,
-    endpoint: EndpointId,
-    spec: &PlacementSpec,
-    cluster: ClusterId,
-    max: u64,
-) -> u64 {
-    let demand = Demand { cluster: Some(cluster), ..spec.demand.clone() };
-    let spec = PlacementSpec { demand, labels: spec.labels.clone() };
-    index.room_for(&PlacementQuery::hold(endpoint, &spec), max)
-}
-
-fn worst_loss(
-    fleet: &Arc<Fleet>,
-    endpoint: EndpointId,
-    spec: &PlacementSpec,
-    now: u64,
-    max: u64,
-) -> Option<AfterLoss> {
-    let mut hosts: Vec<&Host> = fleet.hosts().filter(|host| is_connected(host)).collect();
-    // The worst host to lose is probably the host that can hold the most VMs of the requested size.
-    hosts.sort_by_key(|host| (Reverse(max_placements(fleet, host, &spec.demand)), host.id));
-    let cost = now.min(max).max(1);
-    let tries = (DECISIONS_MAX / cost).max(LOSSES_MIN).min(hosts.len() as u64);
-    let exact = tries == hosts.len() as u64;
-    let mut worst: Option<AfterLoss> = None;
-    for host in hosts.into_iter().take(usize::try_from(tries).unwrap_or(usize::MAX)) {
-        let (after, _) = moves::after_loss(fleet, &[host.id]);
-        let lost = fleet.placed_on(host.id);
-        let homeless =
-            lost.filter(|vm| moves::arrival(&after.fleet, vm.id, host.id).is_none()).count();
-        let (mut index, homeless) = (after.into_index(), homeless as u64);
-        let fit = index.room_for(&PlacementQuery::hold(endpoint, spec), max);
-        let loss = AfterLoss { host: host.id, fit, homeless, tried: tries, exact };
-        let key = |loss: &AfterLoss| (loss.fit, Reverse(loss.homeless), loss.host);
-        if worst.as_ref().is_none_or(|worst| key(&loss) < key(worst)) {
-            worst = Some(loss);
-        }
-    }
-    worst
+/// Returns the hosts whose loss is simulated, and whether they are all connected hosts. Counting the
+/// room after each loss takes about `decisions` placement decisions.
+fn hosts_to_lose(
+    fleet: &Fleet,
+    demand: &Demand,
+    decisions: u64,
+    effort: Effort<'_>,
+) -> (Vec<HostId>, bool) {
+    // The worst host to lose is probably the largest, and among equal hosts the busiest.
+    let rank = |host: &Host| {
+        let size = (max_placements(fleet, host, demand), fleet.load_of_host(host).placed);
+        (Reverse(size), host.id)
+    };
+    let mut hosts: Vec<_> = fleet.hosts().filter(|host| is_connected(host)).map(rank).collect();
+    hosts.sort_unstable();
+    let all = hosts.len() as u64;
+    let affordable = (DECISIONS_MAX / decisions.max(1)).max(LOSSES_MIN);
+    let tries = match effort.is_exhaustive {
+        true => all,
+        false => affordable.min(if all <= EXACT_HOSTS_MAX { all } else { LOSSES_MAX }),
+    };
+    (hosts.into_iter().take(tries as usize).map(|(_, id)| id).collect(), tries == all)
 }
 
 /// Number of VMs with `demand` that would fit on `host` if it were empty, counting only CPU and

@@ -37,7 +37,7 @@ pub fn trial(fleet: &Fleet, owner: EndpointId, new: NewContainer) -> Result<Tria
 }
 
 fn create_and_start(
-    after: &mut Simulation,
+    after: &mut Simulation<'_>,
     owner: EndpointId,
     new: NewContainer,
 ) -> Result<(), Rejection> {
@@ -59,7 +59,7 @@ fn create_and_start(
 
 /// Runs the planner until the container VM is placed or refused. Returns early if it must wait for
 /// preemption victims to stop.
-fn await_decision(after: &mut Simulation, id: ContainerId) {
+fn await_decision(after: &mut Simulation<'_>, id: ContainerId) {
     let is_undecided = |fleet: &Fleet| {
         let state = fleet.container(id).map(|vm| &vm.state);
         matches!(
@@ -70,7 +70,7 @@ fn await_decision(after: &mut Simulation, id: ContainerId) {
     while is_undecided(&after.fleet) && after.plan() {}
 }
 
-fn relocate(after: &mut Simulation, id: ContainerId, was_refused: bool) {
+fn relocate(after: &mut Simulation<'_>, id: ContainerId, was_refused: bool) {
     let vm = after.fleet.container(id);
     if let Some(relocation) = vm.and_then(|vm| relocation::for_start(&after.fleet, vm, was_refused))
     {

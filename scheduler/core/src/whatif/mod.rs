@@ -19,6 +19,7 @@ pub use moves::{Move, MoveSubject, Moves};
 
 use crate::fleet::Fleet;
 use berth_model::{ClusterId, EndpointId, HostId, PlacementSpec};
+use simulation::Simulation;
 use std::sync::Arc;
 
 /// A what-if query.
@@ -41,15 +42,37 @@ pub enum WhatIfResult {
     Moves(Moves),
 }
 
-/// Evaluates a query on `fleet`. A capacity query simulates the loss of each host in turn, so it
-/// may take seconds.
+/// How a query is evaluated.
+#[derive(Clone, Copy)]
+pub struct Effort<'a> {
+    /// Makes a capacity query simulate the loss of every host, however long that takes.
+    pub is_exhaustive: bool,
+    /// Polled during the evaluation, which stops soon after this returns true.
+    pub is_cancelled: &'a dyn Fn() -> bool,
+}
+
+/// Evaluates a query on `fleet`.
 pub fn answer(fleet: &Arc<Fleet>, query: &WhatIfQuery) -> WhatIfResult {
+    evaluate(fleet, query, Effort { is_exhaustive: false, is_cancelled: &|| false })
+}
+
+/// Like [`answer`], but returns `None` if the query was cancelled.
+pub fn answer_with(
+    fleet: &Arc<Fleet>,
+    query: &WhatIfQuery,
+    effort: Effort<'_>,
+) -> Option<WhatIfResult> {
+    Some(evaluate(fleet, query, effort)).filter(|_| !(effort.is_cancelled)())
+}
+
+fn evaluate(fleet: &Arc<Fleet>, query: &WhatIfQuery, effort: Effort<'_>) -> WhatIfResult {
+    let simulation = || Simulation::of(Arc::clone(fleet)).unless(effort.is_cancelled);
     match query {
         WhatIfQuery::Capacity { endpoint, wish: spec, most } => {
-            WhatIfResult::Capacity(capacity::answer(fleet, *endpoint, spec, *most))
+            WhatIfResult::Capacity(capacity::answer(fleet, *endpoint, spec, *most, effort))
         }
-        WhatIfQuery::LoseHosts { hosts } => WhatIfResult::Moves(moves::lose(fleet, hosts)),
-        WhatIfQuery::Drain { host } => WhatIfResult::Moves(moves::drain(fleet, *host)),
+        WhatIfQuery::LoseHosts { hosts } => WhatIfResult::Moves(moves::lose(simulation(), hosts)),
+        WhatIfQuery::Drain { host } => WhatIfResult::Moves(moves::drain(simulation(), *host)),
     }
 }
 

@@ -56,8 +56,9 @@ enum Obstacle {
 }
 
 /// Simulates the loss of hosts, assuming that they are confirmed to be powered off.
-pub(super) fn lose(fleet: &Arc<Fleet>, hosts: &[HostId]) -> Moves {
-    let (after, suspended) = after_loss(fleet, hosts);
+pub(super) fn lose(mut after: Simulation<'_>, hosts: &[HostId]) -> Moves {
+    let fleet = &Arc::clone(&after.fleet);
+    let suspended = fail_over(&mut after, hosts);
     let obstacle = |vm: &ContainerVm, from| {
         let blocker = after.fleet.incident_of(from).and_then(|it| after.fleet.rescue(it, vm).err());
         let blocker = blocker.filter(|_| vm.state.charged().is_some());
@@ -75,8 +76,8 @@ pub(super) fn lose(fleet: &Arc<Fleet>, hosts: &[HostId]) -> Moves {
     Moves { revision_index: fleet.index(), moves, suspended }
 }
 
-pub(super) fn drain(fleet: &Arc<Fleet>, host: HostId) -> Moves {
-    let mut after = Simulation::of(Arc::clone(fleet));
+pub(super) fn drain(mut after: Simulation<'_>, host: HostId) -> Moves {
+    let fleet = &Arc::clone(&after.fleet);
     after.drain(host);
     let left = drain_status(&after.fleet, host, after.fleet.time()).map(|status| status.left);
     let left: BTreeMap<ContainerId, Leaving> = left.into_iter().flatten().collect();
@@ -99,13 +100,9 @@ pub(super) fn drain(fleet: &Arc<Fleet>, host: HostId) -> Moves {
     Moves { revision_index: fleet.index(), moves, suspended: BTreeSet::new() }
 }
 
-/// Returns the simulated cell after the failovers from these hosts, and the clusters in which an
-/// operator would have to approve the failovers.
-pub(super) fn after_loss(
-    fleet: &Arc<Fleet>,
-    hosts: &[HostId],
-) -> (Simulation, BTreeSet<ClusterId>) {
-    let mut after = Simulation::of(Arc::clone(fleet));
+/// Simulates the failovers from these hosts. Returns the clusters in which an operator would have to
+/// approve them.
+pub(super) fn fail_over(after: &mut Simulation<'_>, hosts: &[HostId]) -> BTreeSet<ClusterId> {
     let hosts: BTreeSet<HostId> = hosts.iter().copied().collect();
     hosts.iter().for_each(|host| after.command(CommandBody::HostSilent { host: *host }));
     let incidents = hosts.iter().filter_map(|host| after.fleet.incident_of(*host));
@@ -116,7 +113,7 @@ pub(super) fn after_loss(
         after.command(CommandBody::DeclareDead { incident, proof: Proof::Operator });
     }
     after.run_until(|_| false);
-    (after, clusters)
+    clusters
 }
 
 /// The new placement of a container VM, if it has moved away from `from`.
@@ -159,7 +156,7 @@ fn container_moves(
 /// Finds new placements for the reservations on `hosts`. After a host loss, the reservations may
 /// use the cluster's failover capacity, because admission control set it aside for their future
 /// container VMs.
-fn reservation_moves(mut after: Simulation, hosts: &[HostId], is_loss: bool) -> Vec<Move> {
+fn reservation_moves(mut after: Simulation<'_>, hosts: &[HostId], is_loss: bool) -> Vec<Move> {
     let before = Arc::clone(&after.fleet);
     let all = before.reservations().filter(|reservation| !reservation.is_for_migration());
     let mut all: Vec<&Reservation> = all.filter(|it| hosts.contains(&it.place.host)).collect();

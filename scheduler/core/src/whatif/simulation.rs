@@ -26,7 +26,7 @@ const PAUSE_MS: u64 = 3_600_000;
 /// take a few steps per wave of restarts or moves.
 const STEPS_MAX: u32 = 10_000;
 
-pub(super) struct Simulation {
+pub(super) struct Simulation<'a> {
     pub fleet: Arc<Fleet>,
     /// The victims that each container VM has preempted.
     pub victims: BTreeMap<ContainerId, Vec<Victim>>,
@@ -36,14 +36,32 @@ pub(super) struct Simulation {
     time: Timestamp,
     /// Container VMs for which the simulated nodes may have a state change to report.
     changed: BTreeSet<ContainerId>,
+    is_cancelled: &'a dyn Fn() -> bool,
 }
 
-impl Simulation {
-    pub fn of(fleet: Arc<Fleet>) -> Simulation {
+impl<'a> Simulation<'a> {
+    pub fn of(fleet: Arc<Fleet>) -> Self {
         let migrating = fleet.migrations().map(|migration| migration.container);
         let changed = migrating.chain(fleet.recovering().map(|vm| vm.id)).collect();
         let (time, planner) = (fleet.time(), Planner::default());
-        Simulation { fleet, victims: BTreeMap::new(), planner, time, changed }
+        Simulation {
+            fleet,
+            victims: BTreeMap::new(),
+            planner,
+            time,
+            changed,
+            is_cancelled: &|| false,
+        }
+    }
+
+    /// Makes the simulation stop early, with a meaningless result, once `is_cancelled` returns true.
+    pub fn unless(self, is_cancelled: &'a dyn Fn() -> bool) -> Self {
+        Simulation { is_cancelled, ..self }
+    }
+
+    /// Reuses the placement index of an earlier simulation of the same fleet.
+    pub fn with_index(self, index: PlacementIndex) -> Self {
+        Simulation { planner: Planner::with_index(index, &self.fleet), ..self }
     }
 
     pub fn apply(&mut self, endpoint: EndpointId, body: CommandBody) -> Answer {
@@ -88,7 +106,7 @@ impl Simulation {
     /// Runs the nodes and the planner until `is_done` returns true or there is no more progress.
     pub fn run_until(&mut self, is_done: impl Fn(&Fleet) -> bool) {
         for _ in 0..STEPS_MAX {
-            if is_done(&self.fleet) {
+            if is_done(&self.fleet) || (self.is_cancelled)() {
                 return;
             }
             let is_busy =
@@ -106,6 +124,9 @@ impl Simulation {
         self.changed.extend(self.fleet.placed_on(host).map(|vm| vm.id));
         let (mut mover, mut now, mut has_paused) = (Mover::default(), self.time, false);
         for _ in 0..STEPS_MAX {
+            if (self.is_cancelled)() {
+                return;
+            }
             now.0 += STEP_MS;
             let mut is_busy = self.report() | self.reconcile_file_servers(has_paused) | self.plan();
             for proposal in mover.plan_drains(&self.fleet, now) {

@@ -1,7 +1,7 @@
 //! Runs the [`Detector`] inside the dispatcher: feeds it heartbeats, sends watch lists to
 //! witnesses, proposes its commands and runs fence commands.
 
-use super::super::clock::Ticker;
+use super::super::clock::{self, Ticker};
 use super::super::fence_command;
 use super::super::mailbox::Posted;
 use super::super::node_session::SetWatchList;
@@ -16,6 +16,7 @@ use berth_model::command::{CommandBody, Principal};
 use berth_scheduler_core::detection::{Detector, DetectorAction, QUIET_MS};
 use berth_scheduler_core::fleet::Fleet;
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 /// Actor message with a witness host's readings of other hosts' datastore leases.
 pub(in crate::actor) struct LeasesObserved {
@@ -36,6 +37,8 @@ pub(super) struct DetectionDriver {
     changed: u64,
     /// Whether a witness host has reported lease readings since the host failure detector last ran.
     has_new_observations: bool,
+    /// Duration of the detector's latest poll.
+    poll_time: Duration,
 }
 
 impl DetectionDriver {
@@ -48,6 +51,7 @@ impl DetectionDriver {
             stale_watch_lists: BTreeSet::new(),
             changed: 0,
             has_new_observations: false,
+            poll_time: Duration::ZERO,
         }
     }
 
@@ -105,6 +109,7 @@ impl Dispatcher {
             stale_watch_lists,
             changed,
             has_new_observations,
+            poll_time,
             ..
         } = &mut self.detection;
         (*changed, *has_new_observations) = (fleet.availability_changed(), false);
@@ -112,7 +117,9 @@ impl Dispatcher {
             return;
         }
         let (sessions, mailbox) = (&self.sessions, &self.mailbox);
+        let started = clock::now();
         let steps = detector.poll(&fleet, ticker.ms(), quiet, |host| sessions.contains_key(&host));
+        *poll_time = started.elapsed();
         stale_watch_lists.extend(detector.take_changed_witnesses());
         stale_watch_lists.retain(|host| {
             let send_watch_list =
@@ -203,7 +210,9 @@ impl Handler<Posted<LeasesObserved>> for Dispatcher {
             self.detection.ticker.ms(),
         );
         if !std::mem::replace(&mut self.detection.has_new_observations, true) {
-            context.run_later(TICK / 10, Self::detect);
+            // An overloaded leader suspects many hosts. Polling for them must not add to its load.
+            let delay = (TICK / 10).max(self.detection.poll_time * 10);
+            context.run_later(delay, Self::detect);
         }
     }
 }

@@ -30,18 +30,23 @@ use berth_model::command::{CommandBody, Principal};
 use berth_model::session::Schedulers;
 use berth_model::{HostId, HostState, Timestamp};
 use berth_raft::ReplicaId;
-use berth_scheduler_core::directory::hosts_concerned;
+use berth_scheduler_core::directory::hosts_concerned_up_to;
 use berth_scheduler_core::fleet::{Fleet, NetworkLocations};
 use berth_scheduler_core::liveness::Liveness;
 use detection_driver::DetectionDriver;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 pub(super) const TICK: Duration = Duration::from_millis(250);
 /// Time for which network changes are collected before they are sent to the nodes. Batching matters
 /// because every container start or stop must be sent to all hosts on the container's network.
 const COALESCE_DELAY: Duration = Duration::from_millis(100);
+/// Number of sessions that may be notified of network changes per [`COALESCE_DELAY`], and in one
+/// burst. Further changes go out with each host's next heartbeat, which needs no extra write.
+const DIRECTORY_RATE: usize = 128;
+const DIRECTORY_BURST: usize = 2048;
 /// Mailbox capacity: one heartbeat per second from each of 10,000 hosts, plus their other messages.
 const MAILBOX: usize = 16_384;
 
@@ -71,6 +76,10 @@ pub(super) struct Dispatcher {
     stale_directories: BTreeSet<HostId>,
     /// State of the networks at the last call of `sync_networks`.
     networks: NetworkLocations,
+    /// Number of sessions that may be notified of network changes now.
+    directory_budget: usize,
+    /// See [`super::node_session::NodeSessionContext::deferred_index`].
+    pub deferred_index: Arc<AtomicU64>,
     /// The scheduler list that was last announced to the nodes.
     announced_schedulers: Option<Schedulers>,
     /// Timestamp of the newest command applied in this leadership term, and the local instant at
@@ -153,6 +162,8 @@ impl Dispatcher {
             batching: Batching::default(),
             stale_directories: BTreeSet::new(),
             networks: NetworkLocations::default(),
+            directory_budget: DIRECTORY_BURST,
+            deferred_index: Arc::default(),
             announced_schedulers: None,
             last_timestamp: None,
             expiring: false,
@@ -265,7 +276,13 @@ impl Dispatcher {
     fn sync_networks(&mut self, context: &mut Context<Self>) {
         if self.leadership.is_ours() {
             let fleet = self.fleet();
-            self.stale_directories.extend(hosts_concerned(&fleet, &mut self.networks));
+            let budget = DIRECTORY_BURST.min(self.directory_budget + DIRECTORY_RATE);
+            let hosts = hosts_concerned_up_to(&fleet, &mut self.networks, budget);
+            self.directory_budget = budget - hosts.as_ref().map_or(0, BTreeSet::len);
+            match hosts {
+                Some(hosts) => self.stale_directories.extend(hosts),
+                None => self.deferred_index.store(fleet.index(), Ordering::Relaxed),
+            }
             self.refresh_stale();
         }
         context.run_later(COALESCE_DELAY, Self::sync_networks);

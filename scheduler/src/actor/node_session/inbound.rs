@@ -24,6 +24,7 @@ impl NodeSession {
         match message {
             FromNode::Heartbeat { sequence } if self.state == NodeSessionState::Registered => {
                 self.send(FromScheduler::Heard { sequence }, context);
+                self.send_deferred_directory(context);
             }
             FromNode::Heartbeat { .. } | FromNode::Obeyed { .. } => {}
             FromNode::Register { facts, .. } | FromNode::Facts(facts) => {

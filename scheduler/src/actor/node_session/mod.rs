@@ -38,17 +38,19 @@ use berth_model::report::Report;
 use berth_model::session::{FromNode, FromScheduler, Schedulers};
 use berth_model::{Assignment, HostFacts, HostId, HostState};
 use berth_raft::ReplicaId;
-use berth_scheduler_core::directory::SentDirectory;
+use berth_scheduler_core::directory::{SentDirectory, SentRanges};
 use berth_wire::link::{Link, LinkError, LinkReceiver, LinkSender};
 use futures_util::stream;
 use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
 const MAILBOX: usize = 64;
 /// Capacity of the queue of messages to the node.
 const OUTBOX: usize = 64;
-/// Timeout for writing one message to the node's socket.
+/// Timeout for writing the queued messages to the node's socket.
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The dependencies of a session.
@@ -60,6 +62,8 @@ pub(super) struct NodeSessionContext {
     pub dispatcher: Addr<Dispatcher>,
     pub usage_reports: tokio::sync::mpsc::Sender<HostUsageReport>,
     pub silent_after: Duration,
+    /// The log index of the latest network change that sessions send with their next heartbeat.
+    pub deferred_index: Arc<AtomicU64>,
 }
 
 pub(super) struct NodeSession {
@@ -77,6 +81,9 @@ pub(super) struct NodeSession {
     sent: Option<Assignment>,
     /// The network directory that was last sent to the node.
     directory: Option<SentDirectory>,
+    ranges: SentRanges,
+    /// The log index of the fleet from which `directory` was computed.
+    directory_index: u64,
     /// The scheduler list that was last sent to the node.
     sent_schedulers: Option<Schedulers>,
     /// Other hosts' datastore leases that this node must read as a witness, to detect host
@@ -144,6 +151,8 @@ impl NodeSession {
                 leader_since: clock::now(),
                 sent: None,
                 directory: None,
+                ranges: SentRanges::default(),
+                directory_index: 0,
                 sent_schedulers: None,
                 watched: Vec::new(),
                 watch: None,
@@ -333,8 +342,12 @@ fn incoming(receiver: LinkReceiver) -> impl stream::Stream<Item = Result<FromNod
 /// Writes queued messages to the node's link, and closes the link once the session drops the queue.
 /// Returns early if the node stops reading.
 async fn write(mut sender: LinkSender, mut messages: mpsc::Receiver<FromScheduler>) {
-    while let Some(message) = messages.recv().await {
-        match tokio::time::timeout(SEND_TIMEOUT, sender.send(&message)).await {
+    loop {
+        let mut batch = Vec::new();
+        if messages.recv_many(&mut batch, OUTBOX).await == 0 {
+            break;
+        }
+        match tokio::time::timeout(SEND_TIMEOUT, sender.send_all(&batch)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
                 tracing::debug!(%error, "cannot send a message to a node");

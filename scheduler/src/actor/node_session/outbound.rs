@@ -8,10 +8,12 @@ use berth_model::network::NETWORKS_LABEL;
 use berth_model::session::{FromScheduler, Schedulers};
 use berth_scheduler_core::assignment::assignment_for;
 use berth_scheduler_core::detection::watch_for;
-use berth_scheduler_core::directory::directory_for;
+use berth_scheduler_core::directory::{directory_for, ranges_for};
 use berth_wire::codec;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::mpsc::error::TrySendError;
 
 /// Delay before retrying an assignment or directory update when the outbox is full.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -98,19 +100,36 @@ impl NodeSession {
         }
     }
 
+    /// Sends the changes to the host's networks that the dispatcher has left to the heartbeats.
+    pub(super) fn send_deferred_directory(&mut self, context: &mut Context<Self>) {
+        if self.directory_index < self.shared.deferred_index.load(Ordering::Relaxed) {
+            self.refresh_directory(context);
+        }
+    }
+
     /// Sends any changes to the host's networks, if the node supports networks. Returns false if
     /// the update could not be queued.
     fn send_directory(&mut self, context: &mut Context<Self>) -> bool {
         if !self.facts.labels.contains_key(NETWORKS_LABEL) {
             return true;
         }
-        let mut next = self.directory.clone();
-        let update = directory_for(&self.shared.published.fleet.borrow(), self.host, &mut next);
-        let update = update.map(|update| FromScheduler::Directory(Box::new(update)));
-        if update.is_some_and(|update| !self.try_enqueue(update, context)) {
-            return false;
+        // Reserve room first, because computing an update records it as sent.
+        let outbox = self.outbox.clone();
+        let permits = match outbox.try_reserve_many(2) {
+            Ok(permits) => permits,
+            Err(error) => return self.enqueue_failed(&error, context),
+        };
+        let fleet = Arc::clone(&self.shared.published.fleet.borrow());
+        let update = directory_for(&fleet, self.host, &mut self.directory);
+        let ranges = self.directory.as_ref().and_then(|it| ranges_for(it, &mut self.ranges));
+        let messages = [
+            ranges.map(|ranges| FromScheduler::HostRanges(Box::new(ranges))),
+            update.map(|update| FromScheduler::Directory(Box::new(update))),
+        ];
+        for (permit, message) in permits.zip(messages.into_iter().flatten()) {
+            permit.send(message);
         }
-        self.directory = next;
+        self.directory_index = fleet.index();
         true
     }
 
@@ -118,11 +137,18 @@ impl NodeSession {
     /// full, schedules a later call of `refresh` to resend all pending changes.
     fn try_enqueue(&mut self, message: FromScheduler, context: &mut Context<Self>) -> bool {
         match self.outbox.try_send(message) {
-            Ok(()) => return true,
-            Err(mpsc::error::TrySendError::Full(_)) => {
+            Ok(()) => true,
+            Err(error) => self.enqueue_failed(&error, context),
+        }
+    }
+
+    /// Retries later or ends the session. Always returns false.
+    fn enqueue_failed<T>(&mut self, error: &TrySendError<T>, context: &mut Context<Self>) -> bool {
+        match error {
+            TrySendError::Full(_) => {
                 context.run_later(RETRY_DELAY, Self::refresh);
             }
-            Err(mpsc::error::TrySendError::Closed(_)) => self.end("broken", context),
+            TrySendError::Closed(_) => self.end("broken", context),
         }
         false
     }

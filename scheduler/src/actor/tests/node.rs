@@ -242,6 +242,7 @@ impl Session {
                     Some(
                         FromScheduler::Heard { .. }
                         | FromScheduler::Schedulers(_)
+                        | FromScheduler::HostRanges(_)
                         | FromScheduler::Watch(_),
                     ) => None,
                     Some(FromScheduler::Directory(update)) => {

@@ -14,7 +14,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// The largest page size that the API allows.
 const PAGE_SIZE: u32 = 1000;
 /// Maximum number of bytes of an error response to include in a message.
-const ERROR_TEXT_MAX: usize = 200;
+const ERROR_TEXT_MAX: usize = 600;
 
 pub struct Client {
     http: reqwest::Client,

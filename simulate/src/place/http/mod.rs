@@ -14,6 +14,7 @@ mod grpc;
 mod load_generator;
 mod servers;
 pub mod tenants;
+pub mod workload;
 
 use super::phases::{BENCH, add_wave_figures};
 use super::placing::{Wave, WaveResults};

@@ -4,7 +4,7 @@
 //! killed.
 
 use super::super::cell::{free_addresses, is_on_disk, raise_open_files, start_nodes};
-use super::super::image_streams::NodeStreams;
+
 use super::super::node::NodeTotals;
 use super::super::{ENDPOINT, Options, PlaceError};
 use super::client::Client;
@@ -42,6 +42,8 @@ struct Replica {
     child: Child,
     api: SocketAddr,
     docker: SocketAddr,
+    program: PathBuf,
+    configuration: PathBuf,
     log: PathBuf,
 }
 
@@ -59,26 +61,18 @@ impl Servers {
         program: &Path,
         directory: &Path,
     ) -> Result<Servers, PlaceError> {
-        Servers::start_with(
-            options,
-            &options.synthetic_cell(),
-            NodeStreams::None,
-            program,
-            directory,
-        )
-        .await
+        Servers::start_with(options, &options.synthetic_cell(), program, directory).await
     }
 
     /// Starts the replicas with the clusters and hosts of `synthetic`.
     pub async fn start_with(
         options: Options,
         synthetic: &SyntheticCell,
-        streams: NodeStreams,
         program: &Path,
         directory: &Path,
     ) -> Result<Servers, PlaceError> {
         let servers = Servers::start_without_hosts(options, synthetic, program, directory).await?;
-        servers.add_hosts(synthetic, 0..options.hosts, streams).await?;
+        servers.add_hosts(synthetic, 0..options.hosts).await?;
         Ok(servers)
     }
 
@@ -89,7 +83,7 @@ impl Servers {
         directory: &Path,
     ) -> Result<Servers, PlaceError> {
         let connections = options.in_flight.max(options.batches());
-        raise_open_files(u64::from(options.hosts) + u64::from(connections) + 200)?;
+        raise_open_files(u64::from(options.hosts) + 2 * u64::from(connections) + 200)?;
         let cell = CellId::random(&mut rand::rng()).to_string();
         let authority = Authority::create(&cell, &directory.join("pki"))?;
         let [raft, nodes, api, docker] = free_addresses(u64::from(options.replicas))?;
@@ -129,10 +123,9 @@ impl Servers {
         &self,
         synthetic: &SyntheticCell,
         numbers: std::ops::Range<u32>,
-        streams: NodeStreams,
     ) -> Result<(), PlaceError> {
         let hosts = synthetic.hosts().skip(numbers.start as usize).take(numbers.len());
-        start_nodes(hosts, streams, &self.authority, &self.directory, &self.nodes, &self.tally)?;
+        start_nodes(hosts, &self.authority, &self.directory, &self.nodes, &self.tally)?;
         let all = async || self.tally.sessions.get() >= u64::from(numbers.end);
         wait_until(all, "not all hosts have a session").await
     }
@@ -158,6 +151,34 @@ impl Servers {
         let leader = Client::new(first)?.cell().await?.replica.leader;
         let replica = self.replicas.iter().find(|replica| Some(replica.id) == leader);
         replica.map(|replica| replica.api).ok_or(PlaceError::NoLeader)
+    }
+
+    /// Returns the position of the leader in [`Self::addresses`].
+    pub async fn leader_position(&self) -> Result<usize, PlaceError> {
+        let leader = self.leader().await?;
+        self.addresses().position(|address| address == leader).ok_or(PlaceError::NoLeader)
+    }
+
+    /// The addresses of `/v1` and of the Docker API on the replica at `position`.
+    pub fn apis(&self, position: usize) -> [SocketAddr; 2] {
+        [self.replicas[position].api, self.replicas[position].docker]
+    }
+
+    /// The resident memory in bytes of the replica at `position`.
+    pub fn memory(&self, position: usize) -> u64 {
+        self.replicas[position].child.id().and_then(crate::memory::resident).unwrap_or(0)
+    }
+
+    pub async fn kill(&mut self, position: usize) -> Result<(), PlaceError> {
+        let Replica { id, child, .. } = &mut self.replicas[position];
+        child.kill().await.map_err(|source| PlaceError::Spawn(*id, source))
+    }
+
+    /// Starts a killed replica again, and waits until it is ready.
+    pub async fn restart(&mut self, position: usize) -> Result<(), PlaceError> {
+        let replica = &mut self.replicas[position];
+        replica.child = spawn(replica.id, &replica.program, &replica.configuration, &replica.log)?;
+        replica.wait_until_ready().await
     }
 
     /// Returns the total CPU time that the replicas have used.
@@ -190,6 +211,19 @@ pub async fn terminate(mut child: Child) {
     }
 }
 
+fn spawn(id: u64, program: &Path, configuration: &Path, log: &Path) -> Result<Child, PlaceError> {
+    let stderr = std::fs::File::options().create(true).append(true).open(log);
+    Command::new(program)
+        .args(["scheduler", "--config"])
+        .arg(configuration)
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(stderr.map_err(PlaceError::file_error("make", log))?)
+        .kill_on_drop(true)
+        .spawn()
+        .map_err(|source| PlaceError::Spawn(id, source))
+}
+
 impl Replica {
     fn start(
         id: u64,
@@ -201,17 +235,16 @@ impl Replica {
         let file = folder.join("scheduler.toml");
         std::fs::write(&file, configuration).map_err(PlaceError::file_error("write", &file))?;
         let log = folder.join("log");
-        let stderr = std::fs::File::create(&log).map_err(PlaceError::file_error("make", &log))?;
-        let child = Command::new(program)
-            .args(["scheduler", "--config"])
-            .arg(&file)
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(stderr)
-            .kill_on_drop(true)
-            .spawn()
-            .map_err(|source| PlaceError::Spawn(id, source))?;
-        Ok(Replica { id, child, api, docker, log })
+        let child = spawn(id, program, &file, &log)?;
+        Ok(Replica {
+            id,
+            child,
+            api,
+            docker,
+            program: program.to_owned(),
+            configuration: file,
+            log,
+        })
     }
 
     async fn wait_until_ready(&self) -> Result<(), PlaceError> {

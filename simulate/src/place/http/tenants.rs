@@ -11,7 +11,7 @@
 //! Does not: replicate or use TLS. Both would add the same time to each cell and lower the ratios.
 
 use super::super::cell::raise_open_files;
-use super::super::image_streams::NodeStreams;
+
 use super::super::phases::quantiles;
 use super::super::{ENDPOINT, Options, PlaceError};
 use super::client::{BenchResponse, Client, PLACEMENTS, parse, send};
@@ -79,9 +79,8 @@ pub async fn run_bench(
     if hosts < clusters {
         return Err(PlaceError::EmptyClusters { hosts, clusters });
     }
-    // Each host in each of the two cells needs two file descriptors: one for its node session and
-    // one for its stream listener.
-    raise_open_files(4 * u64::from(hosts) + 400)?;
+    // Each host in each of the two cells needs a file descriptor for its node session.
+    raise_open_files(2 * u64::from(hosts) + 400)?;
     let one = start(options, 1, program, &directory.join(CELLS[0])).await?;
     let many = start(options, clusters, program, &directory.join(CELLS[1])).await?;
     let outcome = steps(options, [&one, &many]).await;
@@ -114,7 +113,7 @@ async fn start(
         cells: 1,
         seed: 1,
     };
-    Servers::start_with(options, &synthetic, NodeStreams::Images, program, directory).await
+    Servers::start_with(options, &synthetic, program, directory).await
 }
 
 async fn steps(options: TenantsOptions, servers: [&Servers; 2]) -> Result<BenchReport, PlaceError> {

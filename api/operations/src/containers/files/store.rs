@@ -6,7 +6,7 @@
 //! as idle, but gives up an inspection VM when a file server needs the disk.
 
 use crate::OperationError;
-use crate::controllers::host_matching;
+use crate::controllers::host_among;
 use crate::image_prefetch::ImagePrefetcher;
 use crate::lease::Lease;
 use crate::streams::{NodeStream, StreamChunk, StreamError, StreamReceiver};
@@ -137,13 +137,10 @@ async fn inspect(
     let fleet = cell.scheduler.watch().borrow().clone();
     let found = fleet.volume(id).and_then(|volume| Some((volume, volume.datastore()?)));
     let (volume, datastore) = found.ok_or(Rejection::NoSuchVolume(id))?;
-    let fits = |host: &Host| {
-        host.facts.datastores.contains_key(&datastore)
-            && host.facts.labels.contains_key(FILES_LABEL)
-    };
+    let fits = |host: &&Host| host.facts.labels.contains_key(FILES_LABEL);
     // Choose the host by volume ID, so that concurrent requests for the volume share one inspection
     // VM.
-    let host = host_matching(&fleet, &id.to_string(), fits);
+    let host = host_among(fleet.hosts_at(datastore).filter(fits), &id.to_string());
     let order = host.and_then(|host| fleet.volume_inspection(volume, host));
     let (host, order) = host.zip(order).ok_or_else(|| {
         OperationError::unavailable(format!(

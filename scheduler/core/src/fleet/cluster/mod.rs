@@ -103,6 +103,7 @@ impl Fleet {
         self.clusters.remove(&id);
         self.forget_extension(&Record::Cluster(id));
         self.indexes.loads.remove(&id);
+        self.announce_ports();
         self.forget_availability(id);
         self.put_last_placement(id, None);
         self.topology_changed();

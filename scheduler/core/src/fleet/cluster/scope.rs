@@ -10,8 +10,8 @@ use berth_model::change::Answer;
 use berth_model::placement::rule::HostSelector;
 use berth_model::{
     Change, ChangedPart, Cluster, ClusterId, ContainerId, ContainerVm, DatastoreId, EndpointId,
-    FeatureLevel, Host, Meta, Rejection, Rule, RuleId, RuleKind, RuleSpec, Selector, Strength,
-    Subject, Timestamp,
+    FeatureLevel, Meta, Rejection, Rule, RuleId, RuleKind, RuleSpec, Selector, Strength, Subject,
+    Timestamp,
 };
 use sha2::{Digest, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
@@ -79,14 +79,13 @@ impl Fleet {
         self.casualty(id).map(|(incident, _)| incident.cluster)
     }
 
-    /// Whether a container VM that ran in the cluster `home` may fail over to the cluster of `host`.
+    /// Whether a container VM that ran in the cluster `home` may fail over to the cluster `to`.
     pub(in crate::fleet) fn may_fail_over(
         &self,
         vm: &ContainerVm,
         home: ClusterId,
-        host: &Host,
+        to: ClusterId,
     ) -> bool {
-        let to = host.cluster;
         let others = self.cluster(home).and_then(|home| home.failover_clusters.as_ref());
         self.feature_level < FeatureLevel::TENANTS
             || self.allows_cluster(vm.endpoint(), to)

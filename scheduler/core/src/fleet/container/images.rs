@@ -180,7 +180,7 @@ impl Fleet {
     pub fn needed_images(&self, datastore: DatastoreId) -> BTreeSet<ImageId> {
         let recorded =
             self.images.iter().filter(|(_, image)| image.datastores.contains(&datastore));
-        let used = self.containers().map(|vm| vm.spec.image);
+        let used = self.indexes.image_users.keys().copied();
         recorded.map(|((id, _), _)| *id).chain(used).collect()
     }
 
@@ -201,10 +201,9 @@ impl Fleet {
         id: ImageId,
         endpoint: EndpointId,
     ) -> impl Iterator<Item = &ContainerVm> {
-        self.containers().filter(move |vm| {
-            vm.spec.image == id
-                && (vm.endpoint() == endpoint || vm.endpoint() == EndpointId::SYSTEM)
-        })
+        let owners = BTreeSet::from([endpoint, EndpointId::SYSTEM]);
+        let vms = owners.into_iter().flat_map(|owner| self.owned_containers(owner));
+        vms.filter(move |vm| vm.spec.image == id)
     }
 
     fn move_reference(&mut self, at: ApplyContext, reference: String, to: &Image) {

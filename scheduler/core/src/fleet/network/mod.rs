@@ -8,6 +8,7 @@
 //! ports. `neighbours` and `switches` locate container VMs and switches. `external` has the rules
 //! for container networks.
 
+pub(crate) mod directory_index;
 pub(super) mod external;
 pub(super) mod leases;
 pub(super) mod neighbours;
@@ -123,6 +124,18 @@ impl Fleet {
         self.feature_level >= FeatureLevel::NETWORKS
             && (!self.networks.is_empty()
                 || self.hosts().all(|host| host.facts.labels.contains_key(NETWORKS_LABEL)))
+    }
+
+    pub(crate) fn directory_index(&self) -> &directory_index::DirectoryIndex {
+        &self.indexes.directory
+    }
+
+    pub(crate) fn shared_network(&self, id: NetworkId) -> Option<&Arc<Network>> {
+        self.networks.get(&id)
+    }
+
+    pub(crate) fn all_host_addresses(&self) -> &OrdMap<HostId, Arc<HostAddresses>> {
+        &self.indexes.host_addresses
     }
 
     pub(crate) fn network_locations(&self) -> NetworkLocations {

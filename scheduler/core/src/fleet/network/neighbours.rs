@@ -6,10 +6,28 @@
 //!
 //! Does not: notify hosts; `directory` does.
 
+use super::directory_index::remove_from;
 use crate::fleet::Fleet;
+use crate::fleet::indexes::Indexes;
 use berth_model::network::Neighbour;
-use berth_model::{ClusterId, ContainerVm, HostId, Network, Nic, SwitchAddress, VmState};
+use berth_model::{
+    ClusterId, ContainerVm, HostId, Network, NetworkId, Nic, SwitchAddress, VmState,
+};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
+
+impl Indexes {
+    fn add_neighbour(&mut self, network: NetworkId, address: Ipv4Addr, neighbour: Neighbour) {
+        let neighbour = Arc::new(neighbour);
+        self.directory.members.entry(network).or_default().insert(address, Arc::clone(&neighbour));
+        self.neighbours.insert((network, address), neighbour);
+    }
+
+    fn remove_neighbour(&mut self, network: NetworkId, address: Ipv4Addr) {
+        remove_from(&mut self.directory.members, &network, &address);
+        self.neighbours.remove(&(network, address));
+    }
+}
 
 impl Fleet {
     /// Adds a container VM's addresses, host and published ports to the indexes from which the
@@ -19,7 +37,7 @@ impl Fleet {
         if let Some((_, at)) = self.switch_of(vm.state.charged().map(|(host, _)| host)) {
             for nic in vm.spec.storage_nics() {
                 let neighbour = Neighbour { container: vm.id, mac: nic.mac, names: Vec::new(), at };
-                self.indexes.neighbours.insert((nic.network, nic.address), Arc::new(neighbour));
+                self.indexes.add_neighbour(nic.network, nic.address, neighbour);
             }
         }
         let Some(attachments) = vm.spec.network.attachments() else { return };
@@ -35,7 +53,7 @@ impl Fleet {
             let is_unnamed = self.network(nic.network).is_some_and(has_no_dns_names);
             let names = if is_unnamed { Vec::new() } else { names(vm, nic) };
             let neighbour = Neighbour { container: vm.id, mac: nic.mac, names, at };
-            self.indexes.neighbours.insert((nic.network, nic.address), Arc::new(neighbour));
+            self.indexes.add_neighbour(nic.network, nic.address, neighbour);
         }
     }
 
@@ -44,7 +62,7 @@ impl Fleet {
     pub(in crate::fleet) fn withdraw(&mut self, vm: &ContainerVm) {
         if vm.state.charged().is_some() {
             for nic in vm.spec.storage_nics() {
-                self.indexes.neighbours.remove(&(nic.network, nic.address));
+                self.indexes.remove_neighbour(nic.network, nic.address);
             }
         }
         let Some(attachments) = vm.spec.network.attachments() else { return };
@@ -53,7 +71,7 @@ impl Fleet {
         }
         if host_of(&vm.state).is_some() {
             for nic in &attachments.nics {
-                self.indexes.neighbours.remove(&(nic.network, nic.address));
+                self.indexes.remove_neighbour(nic.network, nic.address);
             }
         }
     }
@@ -68,11 +86,31 @@ impl Fleet {
         }
     }
 
+    /// Rebuilds the index entries of all published ports, after the clusters that serve them may
+    /// have changed.
+    pub(in crate::fleet) fn announce_ports(&mut self) {
+        let holders = self.indexes.published.values().filter_map(|it| self.container(it.container));
+        for vm in &holders.cloned().collect::<Vec<_>>() {
+            self.withdraw(vm);
+            self.announce(vm);
+        }
+    }
+
     /// Returns the cluster and switch address of `host`, or `None` if `host` is `None` or has no
     /// switch.
     fn switch_of(&self, host: Option<HostId>) -> Option<(ClusterId, SwitchAddress)> {
         self.indexes.switches.get(&host?).copied()
     }
+}
+
+/// Whether [`Fleet::announce`] adds the same entries for both versions of a container VM.
+pub(in crate::fleet) fn has_same_entries(one: &ContainerVm, other: &ContainerVm) -> bool {
+    let location = |ContainerVm { state, .. }: &ContainerVm| {
+        (host_of(state), state.charged().map(|(host, _)| host), state.holds_volumes())
+    };
+    Arc::ptr_eq(&one.spec, &other.spec)
+        && one.name == other.name
+        && location(one) == location(other)
 }
 
 /// Returns the host of a container VM that is reachable on its networks, which means starting or

@@ -29,6 +29,9 @@ use std::sync::Arc;
 
 /// Linux's default ephemeral port range, used when the client requests no host port.
 const EPHEMERAL_PORTS: (u16, u16) = (32_768, 60_999);
+/// An endpoint that lists no clusters has its ports served by all hosts only if the cell had at most
+/// this many clusters when the endpoint was created.
+const CELL_WIDE_CLUSTERS_MAX: usize = 8;
 const OTHER_ENDPOINT: &str = "another endpoint";
 
 /// The container VM that a published port forwards to.
@@ -40,8 +43,8 @@ pub struct PublishedPorts {
     pub served_by: ServingClusters,
 }
 
-/// The clusters whose hosts serve a published port: the clusters that the container's endpoint may
-/// use, and the cluster in which the container VM runs.
+/// The clusters whose hosts serve a published port: the clusters that the container's endpoint
+/// lists, and the cluster in which the container VM runs. See also [`CELL_WIDE_CLUSTERS_MAX`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ServingClusters {
     All,
@@ -70,17 +73,16 @@ enum PortOwner {
 impl Indexes {
     /// Sets or removes a published port.
     fn put_port(&mut self, port: HostPort, published: Option<PublishedPorts>) {
-        let before = match published {
-            Some(published) => {
-                *self.port_scopes.entry(published.served_by.clone()).or_default() += 1;
-                self.published.insert(port, Arc::new(published))
+        if let Some(before) = self.published.remove(&port) {
+            self.directory.remove_port(port, &before);
+            if let Some(count) = self.port_scopes.remove(&before.served_by).filter(|it| *it > 1) {
+                self.port_scopes.insert(before.served_by.clone(), count - 1);
             }
-            None => self.published.remove(&port),
-        };
-        if let Some(before) = before
-            && let Some(count) = self.port_scopes.remove(&before.served_by).filter(|it| *it > 1)
-        {
-            self.port_scopes.insert(before.served_by.clone(), count - 1);
+        }
+        if let Some(published) = published.map(Arc::new) {
+            self.directory.add_port(port, &published);
+            *self.port_scopes.entry(published.served_by.clone()).or_default() += 1;
+            self.published.insert(port, published);
         }
     }
 
@@ -337,14 +339,7 @@ impl Fleet {
             return;
         }
         let route = place.zip(route);
-        let own = self.endpoint(vm.endpoint()).map(|endpoint| &endpoint.policy.clusters);
-        let served_by = match own.filter(|clusters| !clusters.is_empty()) {
-            Some(own) => {
-                let clusters = own.iter().copied().chain(place.map(|(cluster, _)| cluster));
-                ServingClusters::Only(Arc::new(clusters.collect()))
-            }
-            None => ServingClusters::All,
-        };
+        let served_by = self.serving_clusters(vm.endpoint(), place.map(|(cluster, _)| cluster));
         for port in attachments.ports.iter().filter(|port| port.taken > 0) {
             let at = route.and_then(|((cluster, at), nic)| {
                 let network = nic.found.as_ref()?;
@@ -363,6 +358,22 @@ impl Fleet {
             let published = PublishedPorts { container: vm.id, at, served_by: served_by.clone() };
             self.indexes.put_port(host_port(port), Some(published));
         }
+    }
+
+    /// Returns the clusters that serve the ports of an endpoint's container VM that runs in `cluster`.
+    fn serving_clusters(
+        &self,
+        endpoint: EndpointId,
+        cluster: Option<ClusterId>,
+    ) -> ServingClusters {
+        let Some(endpoint) = self.endpoint(endpoint) else { return ServingClusters::All };
+        // Later clusters do not count, so that adding a cluster never takes a port away from a host.
+        let mut older = self.clusters().filter(|it| it.meta.created <= endpoint.meta.created);
+        let listed = &endpoint.policy.clusters;
+        if listed.is_empty() && older.nth(CELL_WIDE_CLUSTERS_MAX).is_none() {
+            return ServingClusters::All;
+        }
+        ServingClusters::Only(Arc::new(listed.iter().copied().chain(cluster).collect()))
     }
 
     /// Removes the VM's published ports from the index of host ports. Leaves entries of other VMs

@@ -6,6 +6,7 @@
 //!
 //! Does not: notify switches; `directory` does.
 
+use super::directory_index::remove_from;
 use crate::fleet::Fleet;
 use crate::fleet::admit::invalid;
 use crate::fleet::indexes::Indexes;
@@ -29,29 +30,45 @@ impl Indexes {
             }
             self.take_switch(before);
         }
-        if let Some(switch) = switch_of(&host.facts) {
-            self.switches.insert(host.id, (host.cluster, switch));
-            self.switch_keys.insert((switch.key, host.id));
-        }
         let addresses = addresses_of(&host.facts);
         for address in &addresses.all {
             self.addresses.insert((*address, host.id));
+            if let IpAddr::V4(address) = address {
+                self.directory.add_address(*address);
+            }
         }
-        if addresses != HostAddresses::default() {
-            self.host_addresses.insert(host.id, Arc::new(addresses));
+        self.directory.put_ipv6(host.id, &addresses);
+        let addresses = (addresses != HostAddresses::default()).then(|| Arc::new(addresses));
+        self.host_addresses.extend(addresses.clone().map(|addresses| (host.id, addresses)));
+        if let Some(switch) = switch_of(&host.facts) {
+            self.switches.insert(host.id, (host.cluster, switch));
+            self.switch_keys.insert((switch.key, host.id));
+            let switches = self.directory.switches.entry(host.cluster).or_default();
+            switches.insert(host.id, Arc::new((switch, addresses)));
         }
         for port in own_ports(&host.facts) {
             self.own_ports.insert((port, host.id));
         }
     }
 
+    fn has_address(&self, address: IpAddr) -> bool {
+        self.addresses.get_next(&(address, FIRST)).is_some_and(|(own, _)| *own == address)
+    }
+
     pub fn take_switch(&mut self, host: &Host) {
-        if let Some((_, switch)) = self.switches.remove(&host.id) {
+        if let Some((cluster, switch)) = self.switches.remove(&host.id) {
+            remove_from(&mut self.directory.switches, &cluster, &host.id);
             self.switch_keys.remove(&(switch.key, host.id));
         }
+        self.directory.ipv6.remove(&host.id);
         let addresses = self.host_addresses.remove(&host.id);
         for address in addresses.iter().flat_map(|addresses| &addresses.all) {
             self.addresses.remove(&(*address, host.id));
+            if let IpAddr::V4(unused) = address
+                && !self.has_address(*address)
+            {
+                self.directory.remove_address(*unused);
+            }
         }
         for port in own_ports(&host.facts) {
             self.own_ports.remove(&(port, host.id));
@@ -76,9 +93,7 @@ impl Fleet {
     /// Whether any host has the address. Also true if no host reports its addresses, as with older
     /// nodes.
     pub(in crate::fleet) fn is_host_address(&self, address: Ipv4Addr) -> bool {
-        let address = IpAddr::V4(address);
-        let mut from = self.indexes.addresses.range((address, FIRST)..);
-        self.indexes.addresses.is_empty() || from.next().is_some_and(|(own, _)| *own == address)
+        self.indexes.addresses.is_empty() || self.indexes.has_address(address.into())
     }
 
     /// Rejects a host whose switch reports the same public key as another host's switch, because

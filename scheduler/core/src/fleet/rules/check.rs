@@ -236,14 +236,7 @@ impl Fleet {
         &'a self,
         request: &AdmissionRequest<'_>,
     ) -> Box<dyn Iterator<Item = &'a Host> + 'a> {
-        match (request.demand.host, request.demand.cluster) {
-            (Some(host), _) => Box::new(self.host(host).into_iter()),
-            (None, Some(cluster)) => Box::new(self.hosts_of(cluster)),
-            (None, None) => match request.anchors().next().and_then(|id| self.datastore(id)) {
-                Some(anchor) => Box::new(anchor.hosts.iter().filter_map(|id| self.host(*id))),
-                None => Box::new(self.hosts()),
-            },
-        }
+        self.hosts_in(self.constraint_bound(request))
     }
 }
 

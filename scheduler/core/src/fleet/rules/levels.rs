@@ -18,6 +18,7 @@ pub struct HostPosition {
     pub cluster: ClusterId,
     /// Whether the host currently accepts placements.
     pub open: bool,
+    pub connected: bool,
     /// The host's fault domains, outermost level first.
     pub domains: Vec<(String, Bucket)>,
     pub datastores: Vec<DatastoreId>,
@@ -32,6 +33,7 @@ impl HostPosition {
         };
         HostPosition {
             cluster: host.cluster,
+            connected,
             open: connected && !host.maintenance && !is_failover_host,
             domains: (1..=path.len())
                 .map(|depth| (path[depth - 1].0.clone(), Bucket::domain(&path[..depth])))
@@ -137,6 +139,8 @@ pub(in super::super) struct Levels {
     domains: OrdMap<String, ScopeBuckets>,
     /// For each datastore, the number of hosts per cluster that reach it.
     clusters_at: OrdMap<DatastoreId, Arc<BTreeMap<ClusterId, u32>>>,
+    /// The connected hosts, by cluster.
+    connected: OrdSet<(ClusterId, HostId)>,
 }
 
 impl Levels {
@@ -159,6 +163,22 @@ impl Levels {
     pub fn hosts_of(&self, cluster: ClusterId) -> impl Iterator<Item = HostId> {
         let members = self.clusters.members(Bucket::cluster(cluster));
         members.into_iter().flat_map(|members| &members.hosts).copied()
+    }
+
+    /// The connected hosts of a cluster, in the order of their ids.
+    pub fn connected_in(&self, cluster: ClusterId) -> impl Iterator<Item = HostId> {
+        let [first, last] = [0, u8::MAX].map(|byte| (cluster, HostId::from_bytes([byte; 16])));
+        self.connected.range(first..=last).map(|(_, host)| *host)
+    }
+
+    pub fn host_count(&self, cluster: ClusterId) -> usize {
+        self.clusters.members(Bucket::cluster(cluster)).map_or(0, |members| members.hosts.len())
+    }
+
+    /// The number of a cluster's hosts that reach a datastore.
+    pub fn count_at(&self, datastore: DatastoreId, cluster: ClusterId) -> usize {
+        let count = self.clusters_at.get(&datastore).and_then(|clusters| clusters.get(&cluster));
+        count.map_or(0, |count| *count as usize)
     }
 
     /// The clusters whose hosts reach a datastore.
@@ -199,12 +219,16 @@ impl Levels {
         for (name, bucket) in &position.domains {
             self.domains.entry(name.clone()).or_default().enter(*bucket, id, open);
         }
+        if position.connected {
+            self.connected.insert((position.cluster, id));
+        }
         self.positions.insert(id, Arc::new(position));
         before
     }
 
     pub fn take(&mut self, id: HostId) -> Option<Arc<HostPosition>> {
         let position = self.positions.remove(&id)?;
+        self.connected.remove(&(position.cluster, id));
         let open = position.open;
         if open {
             self.hosts.open -= 1;

@@ -23,6 +23,7 @@ mod reservations;
 mod revocations;
 mod rules;
 mod rules_random;
+mod scale;
 mod shared_volumes;
 mod static_addresses;
 mod status;

@@ -72,6 +72,25 @@ fn token(n: u8, endpoint: EndpointId, name: &str) -> CommandBody {
 }
 
 #[test]
+fn condition_on_an_image_may_name_the_endpoints_own_record() {
+    let mut cell = Cell::shared(1);
+    let own = cell.fleet.image(ENDPOINT, IMAGE).unwrap().meta.modified;
+    cell.apply_command(command(OTHER_ENDPOINT, new_image(&["busybox:latest"], 100))).unwrap();
+    let record = |cell: &mut Cell, modified| {
+        let subject = berth_model::Subject::Image(IMAGE);
+        let condition = Some(berth_model::command::Condition { subject, modified });
+        cell.apply_command(berth_model::Command {
+            condition,
+            ..command(ENDPOINT, new_image(&[], 100))
+        })
+    };
+    assert!(matches!(record(&mut cell, own), Err(Rejection::ConditionFailed { .. })));
+    cell.raise_level(FeatureLevel::EXTENSIONS);
+    assert!(matches!(record(&mut cell, own - 1), Err(Rejection::ConditionFailed { .. })));
+    record(&mut cell, own).unwrap();
+}
+
+#[test]
 fn level_5_commands_are_refused_at_level_4() {
     let mut cell = two_tenants(FeatureLevel(4));
     for body in [

@@ -50,7 +50,7 @@ impl FailoverCapacity {
         Self::of_clusters(fleet, fleet.clusters())
     }
 
-    pub(super) fn of_clusters<'a>(
+    pub(crate) fn of_clusters<'a>(
         fleet: &Fleet,
         clusters: impl Iterator<Item = &'a Cluster>,
     ) -> FailoverCapacity {
@@ -58,6 +58,14 @@ impl FailoverCapacity {
         let trackers =
             tracked.map(|cluster| (cluster.id, ClusterTracker::new(fleet, cluster))).collect();
         FailoverCapacity { trackers }
+    }
+
+    /// Builds the cluster's tracker, if its policy needs one and it has none yet.
+    pub(super) fn track(&mut self, fleet: &Fleet, id: ClusterId) {
+        let cluster = fleet.cluster(id).filter(|it| Self::is_needed_for(&it.policy.admission));
+        if let Some(cluster) = cluster {
+            self.trackers.entry(id).or_insert_with(|| ClusterTracker::new(fleet, cluster));
+        }
     }
 
     pub fn is_empty(&self) -> bool {

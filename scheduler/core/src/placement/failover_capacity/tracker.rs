@@ -72,8 +72,7 @@ impl ClusterTracker {
     }
 
     fn with(fleet: &Fleet, cluster: &Cluster, admission: &Admission) -> ClusterTracker {
-        let mut here: Vec<&Host> =
-            fleet.hosts().filter(|host| host.cluster == cluster.id).collect();
+        let mut here: Vec<&Host> = fleet.hosts_of(cluster.id).collect();
         here.sort_by(|a, b| host_order(a).cmp(&host_order(b)));
         let planner_hosts: Vec<Seen> =
             here.iter().map(|host| failover_host(fleet, host, CpuMemory::default())).collect();

@@ -224,8 +224,13 @@ impl ShapeClasses {
     }
 
     /// Whether caching a [`ShapeClass`] for this request would evict another class.
-    pub fn would_evict(&self, query: &PlacementQuery<'_>, matched: &MatchedRules) -> bool {
-        self.all.len() >= CLASSES_MAX && self.lookup(query, matched, false).is_none()
+    pub fn would_evict(
+        &self,
+        query: &PlacementQuery<'_>,
+        matched: &MatchedRules,
+        needs_datastore: bool,
+    ) -> bool {
+        self.all.len() >= CLASSES_MAX && self.lookup(query, matched, needs_datastore).is_none()
     }
 
     fn lookup(

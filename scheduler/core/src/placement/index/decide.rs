@@ -2,13 +2,14 @@
 
 use super::checks::{FinalCheck, HostChecks, NoFinalCheck, RuleCheck};
 use super::dense::Dense;
+use super::direct::Scorer;
 use super::shape::{RequestShape, TAKES_DISK};
-use super::tree::{REFUSED, SearchFilter};
+
 use super::{PlacementIndex, numa};
-use crate::fleet::Fleet;
 use crate::fleet::rules::{Bucket, MatchedRules, RuleMatch, least};
+use crate::fleet::{Fleet, HostBound};
 use crate::placement::failover_capacity::FailoverCapacity;
-use crate::placement::score::{DatastoreScore, worse};
+use crate::placement::score::DatastoreScore;
 use crate::placement::{Delta, LoadBasis, PlacementQuery, datastore, scan};
 use berth_model::cluster::host::NumaNodes;
 use berth_model::placement::reservation::Placement;
@@ -18,6 +19,8 @@ use std::cmp::Reverse;
 
 /// Up to this many candidate hosts are checked individually, without building a tree of scores.
 const FEW: usize = 32;
+/// So are candidate hosts that are at most one in this many of the cell's hosts.
+const SMALL_PART: usize = 8;
 
 impl PlacementIndex {
     /// Chooses the host, NUMA nodes and datastores in one decision.
@@ -79,14 +82,43 @@ impl PlacementIndex {
         self.refresh();
         let query = &PlacementQuery { load: LoadBasis::Ever, ..*query };
         let matched = self.matched(query);
-        let is_simple = !self.takes_over(query.instead_of)
-            && matches!(query.delta, Delta::Anywhere)
-            && query.demand.host.is_none()
-            && query.demand.cluster.is_none()
-            && query.demand.disks.is_empty()
-            && !matched.iter().any(|rule_match| rule_match.scope() == Some(&Scope::Datastore));
-        if !is_simple {
+        let demand = query.demand;
+        let concerns_datastores = |rule: &RuleMatch| {
+            rule.scope() == Some(&Scope::Datastore)
+                || !demand.disks.is_empty() && matches!(rule.kind(), RuleKind::Datastores { .. })
+        };
+        // An existing volume only requires that the host reaches its datastore.
+        let existing = demand.disks.iter().map(|disk| {
+            disk.datastore.filter(|_| disk.size == Bytes::ZERO && disk.labels.is_empty())
+        });
+        let volumes = existing.collect::<Option<Vec<DatastoreId>>>().filter(|_| {
+            !self.takes_over(query.instead_of)
+                && matches!(query.delta, Delta::Anywhere)
+                && !matched.iter().any(concerns_datastores)
+        });
+        let Some(volumes) = volumes else {
             return scan::decide_datastore(&self.projected(), query);
+        };
+        let bound = self.fleet.admission_bound(&query.admission_request(&matched), None);
+        let delta_only;
+        let query = match volumes.is_empty() {
+            true => query,
+            false => {
+                delta_only = Demand { disks: Vec::new(), ..demand.clone() };
+                &PlacementQuery { demand: &delta_only, ..*query }
+            }
+        };
+        let fleet = &*self.fleet;
+        let is_whole_cell =
+            |id| fleet.size_of(&HostBound::Clusters(vec![id])) == fleet.hosts().len();
+        let is_unpinned = demand.host.is_none()
+            && demand.cluster.is_none_or(is_whole_cell)
+            && volumes.iter().all(|id| fleet.is_reached_by_all(*id));
+        if !is_unpinned || self.is_direct(&bound, query, &matched, true) {
+            let (dense, shape) = (&self.dense, RequestShape::of(query, &matched, true));
+            let mut leaves = dense.leaves_in(&bound);
+            leaves.retain(|leaf| self.meets_pins(*leaf, demand, volumes.iter().copied()));
+            return Scorer::new(fleet, dense, &shape).best_datastore(leaves);
         }
         let class = self.classes.of(query, &matched, true);
         let class = self.classes.get_mut(class);
@@ -103,7 +135,9 @@ impl PlacementIndex {
         query: &PlacementQuery<'_>,
         matched: &MatchedRules,
     ) -> Option<(usize, Option<usize>)> {
-        let candidates = self.pinned_leaves(query).or_else(|| self.scope_leaves(query, matched));
+        let bound = self.fleet.admission_bound(&query.admission_request(matched), query.within);
+        let candidates =
+            self.is_direct(&bound, query, matched, false).then(|| self.dense.leaves_in(&bound));
         let class =
             if candidates.is_some() { None } else { Some(self.classes.of(query, matched, false)) };
         if let Some(class) = class {
@@ -150,7 +184,7 @@ impl PlacementIndex {
                 let demands = |leaf| shape.demands(&self.fleet, &self.dense, leaf);
                 let rules = self.rules(query, matched, &demands);
                 let mut checks = HostChecks { dense: &self.dense, rules, clusters, last };
-                self.search_few(query, &shape, leaves, &mut checks)
+                Scorer::new(&self.fleet, &self.dense, &shape).best_host(leaves, &mut checks)
             }
             (None, Some(class)) => {
                 let class = self.classes.get(class);
@@ -171,69 +205,39 @@ impl PlacementIndex {
         found.map(|(_, leaf)| (leaf, class))
     }
 
-    fn search_few<L: FinalCheck>(
+    /// Whether checking the hosts within `bound` one by one is cheaper than caching the scores of all
+    /// hosts in a `ShapeClass`. Each set of clusters and each datastore needs its own class, so with
+    /// many of them a class would be evicted before its next use.
+    fn is_direct(
         &self,
-        query: &PlacementQuery<'_>,
-        shape: &RequestShape,
-        leaves: Vec<usize>,
-        checks: &mut HostChecks<'_, L>,
-    ) -> Option<(u64, usize)> {
-        let (fleet, dense) = (&*self.fleet, &self.dense);
-        let wanted = |leaf: usize| {
-            query.demand.host.is_none_or(|host| dense.layout.hosts[leaf] == Some(host))
-                && shape.demands(fleet, dense, leaf)
-        };
-        let mut best = None;
-        for leaf in leaves.into_iter().filter(|leaf| wanted(*leaf)) {
-            let mask = |store| shape.mask(fleet, dense, store);
-            let store_penalty = |store| shape.store_penalty(fleet, dense, store);
-            let host_penalty = shape.host_penalty(fleet, dense, leaf);
-            let key = shape.key(dense, leaf, mask, store_penalty, host_penalty);
-            if key == REFUSED {
-                continue;
-            }
-            let Some(added) = checks.leaf(leaf) else { continue };
-            let found = (worse(key, added), leaf);
-            if best.is_none_or(|best| found < best) {
-                best = Some(found);
-            }
-        }
-        best
-    }
-
-    /// Returns the leaf indexes of the candidate hosts, if the request is pinned to a host or to a
-    /// datastore that few hosts reach.
-    fn pinned_leaves(&self, query: &PlacementQuery<'_>) -> Option<Vec<usize>> {
-        if let Some(host) = query.demand.host {
-            return Some(self.dense.layout.leaf(host).into_iter().collect());
-        }
-        let store = match query.delta {
-            Delta::New(id) | Delta::Placed(id) => self.dense.layout.store(id),
-            Delta::Anywhere => return None,
-        };
-        let Some(store) = store else { return Some(Vec::new()) };
-        let leaves = &self.dense.stores[store].leaves;
-        (leaves.len() <= FEW).then(|| leaves.iter().map(|leaf| *leaf as usize).collect())
-    }
-
-    /// Returns the score tree leaves of the hosts in the endpoint's allowed clusters, if checking
-    /// those hosts individually is cheaper than caching their scores in a `ShapeClass`. Each set of
-    /// clusters needs its own cache entry, so with many different sets each entry would be evicted
-    /// before its next use.
-    fn scope_leaves(
-        &self,
+        bound: &HostBound,
         query: &PlacementQuery<'_>,
         matched: &MatchedRules,
-    ) -> Option<Vec<usize>> {
-        if matched.required.is_empty() {
-            return None;
+        needs_datastore: bool,
+    ) -> bool {
+        if *bound == HostBound::Cell {
+            return false;
         }
-        let clusters = &self.fleet.endpoint(query.endpoint)?.policy.clusters;
-        let ranges = || clusters.iter().map(|id| self.dense.layout.cluster_range(*id));
-        let count: usize = ranges().map(|range| range.len()).sum();
-        let is_cheaper = count <= FEW
-            || count < self.dense.rows.len() && self.classes.would_evict(query, matched);
-        (!clusters.is_empty() && is_cheaper).then(|| ranges().flatten().collect())
+        let (count, all) = (self.fleet.size_of(bound), self.fleet.hosts().len());
+        count <= FEW.max(all / SMALL_PART)
+            || self.classes.would_evict(query, matched, needs_datastore)
+    }
+
+    /// Whether the host is in the demand's cluster, is its host, and reaches all `datastores`.
+    pub(super) fn meets_pins(
+        &self,
+        leaf: usize,
+        demand: &Demand,
+        mut datastores: impl Iterator<Item = DatastoreId>,
+    ) -> bool {
+        let dense = &self.dense;
+        let reaches = |id| {
+            let store = dense.layout.store(id).zip(dense.cold[leaf].as_ref());
+            store.is_some_and(|(store, cold)| cold.stores.contains(&(store as u32)))
+        };
+        demand.cluster.is_none_or(|id| dense.policy(leaf).is_some_and(|policy| policy.id == id))
+            && demand.host.is_none_or(|host| dense.layout.hosts[leaf] == Some(host))
+            && datastores.all(reaches)
     }
 
     fn range(&self, query: &PlacementQuery<'_>) -> std::ops::Range<usize> {
@@ -288,39 +292,37 @@ impl PlacementIndex {
         if !self.fleet.limits_buckets(&request) {
             return self.fleet.level(scope).map_or(0, |level| least(Some(&view.group), level));
         }
-        let (dense, demand) = (&self.dense, query.demand);
-        let cluster = demand.cluster.map(|id| dense.layout.clusters.number(Bucket::cluster(id)));
+        let dense = &self.dense;
         let is_eligible = |leaf: usize| {
-            let row = &dense.rows[leaf];
-            row.open
-                && cluster.is_none_or(|number| number == Some(row.cluster as usize))
-                && demand.host.is_none_or(|host| dense.layout.hosts[leaf] == Some(host))
+            dense.rows[leaf].open
+                && self.meets_pins(leaf, query.demand, request.anchors())
                 && demanded(leaf)
-                && dense.cold[leaf].as_ref().is_some_and(|cold| {
-                    request.anchors().all(|id| cold.facts.datastores.contains_key(&id))
-                })
         };
-        let fewest = match dense.layout.axis(scope) {
-            Some(axis) => {
-                let mut fewest: Option<u32> = None;
-                for (number, hull) in axis.hulls.iter().enumerate() {
-                    let subjects = view.subjects[number];
-                    let fewer = fewest.is_none_or(|fewest| subjects < fewest);
-                    let here =
-                        |leaf: usize| axis.of_leaf[leaf] as usize == number && is_eligible(leaf);
-                    if fewer && hull.clone().any(here) {
-                        fewest = Some(subjects);
-                    }
-                }
-                fewest
-            }
-            None if matches!(scope, Scope::Host) => {
-                let hosts = self.dense.layout.occupied().filter(|(leaf, _)| is_eligible(*leaf));
-                let counts = hosts.map(|(_, id)| view.group.subjects_in(Bucket::host(id)));
-                least_of(counts)
+        let subjects = |leaf: usize| match dense.layout.axis(scope) {
+            Some(axis) => view.subjects.get(axis.of_leaf[leaf] as usize).copied(),
+            None if *scope == Scope::Host => {
+                Some(view.group.subjects_in(Bucket::host(dense.layout.hosts[leaf]?)))
             }
             None => None,
         };
+        // No bucket has fewer than `floor`, so the search usually ends at one of the first hosts.
+        let floor = self.fleet.level(scope).map_or(0, |level| least(Some(&view.group), level));
+        let leaves: Box<dyn Iterator<Item = usize>> = match self.fleet.constraint_bound(&request) {
+            HostBound::Cell => Box::new(0..dense.rows.len()),
+            bound @ (HostBound::Host(_) | HostBound::Clusters(_) | HostBound::Datastore(_)) => {
+                Box::new(dense.leaves_in(&bound).into_iter())
+            }
+        };
+        let mut fewest = None;
+        for leaf in leaves {
+            let count = subjects(leaf).filter(|count| fewest.is_none_or(|fewest| *count < fewest));
+            if let Some(count) = count.filter(|_| is_eligible(leaf)) {
+                fewest = Some(count);
+                if count <= floor {
+                    break;
+                }
+            }
+        }
         fewest.unwrap_or(0)
     }
 
@@ -400,18 +402,6 @@ impl PlacementIndex {
         });
         scores.min().map(|score| score.datastore)
     }
-}
-
-/// Returns the minimum of the counts. Stops early at zero.
-fn least_of(counts: impl Iterator<Item = u32>) -> Option<u32> {
-    let mut least: Option<u32> = None;
-    for count in counts {
-        least = Some(least.map_or(count, |least| least.min(count)));
-        if count == 0 {
-            break;
-        }
-    }
-    least
 }
 
 /// The last checks on a candidate host: whether the request's disks fit its datastores, and whether

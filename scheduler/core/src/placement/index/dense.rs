@@ -7,7 +7,7 @@
 
 use super::layout::{LeafLayout, NONE};
 use super::tickets::{TicketAllocation, Tickets};
-use crate::fleet::{Fleet, HostLoad};
+use crate::fleet::{Fleet, HostBound, HostLoad};
 use crate::placement::Guides;
 use crate::placement::score::{DatastoreScore, HostFill, StrategyRank};
 use berth_model::cluster::{Admission, ClusterPolicy, Strategy};
@@ -328,6 +328,23 @@ impl Dense {
         for (_, store, size) in &allocation.disks {
             if let Some(store) = self.stores.get_mut(*store as usize) {
                 store.pending -= *size;
+            }
+        }
+    }
+
+    /// Returns the leaves of the hosts within a bound.
+    pub fn leaves_in(&self, bound: &HostBound) -> Vec<usize> {
+        let layout = &self.layout;
+        let widen = |leaf: &u32| *leaf as usize;
+        match bound {
+            HostBound::Cell => layout.occupied().map(|(leaf, _)| leaf).collect(),
+            HostBound::Host(id) => layout.leaf(*id).into_iter().collect(),
+            HostBound::Clusters(ids) => {
+                ids.iter().flat_map(|id| layout.cluster_leaves(*id)).map(widen).collect()
+            }
+            HostBound::Datastore(id) => {
+                let store = layout.store(*id).map(|store| &self.stores[store]);
+                store.into_iter().flat_map(|store| &store.leaves).map(widen).collect()
             }
         }
     }

@@ -33,6 +33,8 @@ pub struct LeafLayout {
     /// All datastores, sorted by id.
     pub stores: Vec<DatastoreId>,
     pub clusters: Axis,
+    /// The leaves of each cluster's hosts, by the cluster's number in `clusters`.
+    cluster_leaves: Vec<Vec<u32>>,
     /// Fault domains by the name of their level.
     levels: BTreeMap<String, Axis>,
 }
@@ -113,6 +115,8 @@ impl LeafLayout {
             self.leaf_of_row.resize(rows, NONE);
             self.leaf_of_row[host.row as usize] = leaf as u32;
             self.clusters.add(leaf, Bucket::cluster(host.cluster));
+            self.cluster_leaves.resize(self.clusters.buckets.len(), Vec::new());
+            self.cluster_leaves[self.clusters.of_leaf[leaf] as usize].push(leaf as u32);
             let path = &host.facts.supply.domain;
             for (depth, (level, _)) in path.iter().enumerate() {
                 let domains = self.levels.entry(level.clone()).or_insert_with(axis);
@@ -173,6 +177,11 @@ impl LeafLayout {
     /// Iterates over the leaves that hold a host, in leaf order.
     pub fn occupied(&self) -> impl Iterator<Item = (usize, HostId)> {
         self.hosts.iter().enumerate().filter_map(|(leaf, id)| Some((leaf, (*id)?)))
+    }
+
+    pub fn cluster_leaves(&self, cluster: ClusterId) -> &[u32] {
+        let number = self.clusters.number(Bucket::cluster(cluster));
+        number.map_or(&[], |number| &self.cluster_leaves[number])
     }
 
     pub fn cluster_range(&self, cluster: ClusterId) -> Range<usize> {

@@ -11,6 +11,7 @@
 //!   [`layout`].
 //! - [`shape`], [`class`]: equivalent requests share a tree of scores. A query first applies the
 //!   changes since the last query of its shape, so an unused shape costs nothing.
+//! - [`direct`]: a request that may use only a few clusters checks their hosts without a tree.
 //! - [`checks`]: conditions that depend on counts (rules, quotas, failover capacity) are checked
 //!   during the branch-and-bound search. The checks are exact and can prune a whole fault domain.
 //! - [`failover_capacity`](super::failover_capacity): restart plans and slots, checked last and
@@ -26,10 +27,12 @@ mod checks;
 mod class;
 mod decide;
 mod dense;
+mod direct;
 mod gates;
 mod journal;
 mod layout;
 mod numa;
+mod room;
 mod shape;
 mod stores;
 mod sync;
@@ -108,6 +111,11 @@ impl PlacementIndex {
             projected: None,
             has_unprojected_load: false,
         }
+    }
+
+    /// Whether the index counts a decision that its fleet does not show.
+    pub(crate) fn has_tickets(&self) -> bool {
+        !self.tickets.is_empty()
     }
 
     /// The fleet that was last loaded into the index.

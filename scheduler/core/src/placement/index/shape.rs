@@ -11,8 +11,8 @@
 use super::dense::{ColdRow, Dense};
 use super::layout::NONE;
 use super::tree::REFUSED;
-use crate::fleet::Fleet;
 use crate::fleet::rules::{MatchedRules, RuleMatch, cost, datastore_breaks, host_breaks};
+use crate::fleet::{Fleet, visit};
 use crate::placement::score::{self, Score};
 use crate::placement::{Delta, LoadBasis, PlacementQuery};
 use berth_model::placement::demand::DiskDemand;
@@ -121,7 +121,7 @@ impl RequestShape {
             && self.reservation == demand.memory_reservation
             && self.numa == demand.numa
             && self.shares == demand.shares.any()
-            && self.disks == demand.disks
+            && self.disks.iter().map(disk_key).eq(demand.disks.iter().map(disk_key))
             && self.resources == demand.resources
             && self.networks == demand.networks
             && self.host_labels == demand.host_labels
@@ -281,6 +281,7 @@ impl RequestShape {
         store_penalty: impl Fn(usize) -> u32,
         host_penalty: u32,
     ) -> u64 {
+        visit();
         let row = &dense.rows[leaf];
         let charge = self.charge(row.overhead);
         let held = match self.load {
@@ -295,9 +296,7 @@ impl RequestShape {
             return REFUSED;
         }
         let mut penalty = host_penalty;
-        let rare =
-            self.reservation > Bytes::ZERO || self.numa.is_some() || !self.resources.is_empty();
-        if rare {
+        if self.needs_more_than_cpu_and_memory() {
             let Some(cold) = &dense.cold[leaf] else { return REFUSED };
             let reserved = if self.load == LoadBasis::Now { row.reserved } else { Bytes::ZERO };
             if self.reservation > cold.reservable.saturating_sub(reserved)
@@ -333,6 +332,10 @@ impl RequestShape {
         score::worse(score.key(), penalty)
     }
 
+    pub fn needs_more_than_cpu_and_memory(&self) -> bool {
+        self.reservation > Bytes::ZERO || self.numa.is_some() || !self.resources.is_empty()
+    }
+
     fn has_resources(&self, cold: &ColdRow) -> bool {
         self.resources.iter().all(|(name, needed)| {
             let all = cold.facts.supply.resources.get(name).copied().unwrap_or(0);
@@ -357,6 +360,11 @@ fn fixed(matched: &MatchedRules) -> impl Iterator<Item = &RuleMatch> {
     matched.iter().filter(|rule_match| rule_match.subject && rule_match.scope().is_none())
 }
 
+/// The properties of a disk that affect placement. Its name does not.
+fn disk_key(disk: &DiskDemand) -> (Bytes, Option<DatastoreId>, &BTreeMap<String, String>) {
+    (disk.size, disk.datastore, &disk.labels)
+}
+
 fn rule_id(rule_match: &RuleMatch) -> RuleId {
     rule_match.rule.id
 }
@@ -369,9 +377,15 @@ fn is_preferred(rule_match: &RuleMatch) -> bool {
 }
 
 fn host_broken(rule_match: &RuleMatch, fleet: &Fleet, dense: &Dense, leaf: usize) -> u32 {
-    let RuleKind::Hosts { .. } = rule_match.kind() else { return 0 };
-    let host = dense.layout.hosts[leaf].and_then(|id| fleet.host(id));
+    let RuleKind::Hosts { within, not } = rule_match.kind() else { return 0 };
     let cluster = dense.policy(leaf).map_or("", |policy| policy.name.as_str());
+    // An endpoint's clusters are such a rule, and reading the host is likely a cache miss.
+    if within.names.is_empty() && within.labels.terms.is_empty() {
+        return u32::from(
+            (within.clusters.is_empty() || within.clusters.contains(cluster)) == *not,
+        );
+    }
+    let host = dense.layout.hosts[leaf].and_then(|id| fleet.host(id));
     host.map_or(0, |host| host_breaks(rule_match, host, cluster))
 }
 

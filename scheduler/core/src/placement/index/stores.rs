@@ -3,12 +3,12 @@
 //! Guarantees: counts and keys are current after each refresh. A query only reads the root of a
 //! tree.
 //!
-//! Does not: handle requests with several disks, or rules with datastore scope. Those use the full
+//! Does not: handle requests with several new disks, or rules with datastore scope. Those use the full
 //! scan.
 
 use super::class::ShapeClass;
 use super::dense::Dense;
-use super::shape::TAKES_DISK;
+use super::shape::{RequestShape, TAKES_DISK};
 use super::tree::{MinTree, REFUSED};
 use crate::placement::score::DatastoreScore;
 use std::cmp::Reverse;
@@ -91,16 +91,27 @@ impl StoreKeys {
         if ever == 0 || !class.takes(store) {
             return REFUSED;
         }
-        let row = &dense.stores[store];
-        let size = class.shape.one_disk().map_or(0, |disk| disk.size.0);
-        let score = DatastoreScore {
-            rule_penalty: class.store_penalty(store),
-            crowded: now == 0,
-            hosts: Reverse(ever + u32::from(row.shared)),
-            load: DatastoreScore::load(row.charged.0.saturating_add(size), row.limit.0),
-            datastore: row.id,
-        };
-        score.key()
+        score(&class.shape, dense, store, (ever, now), class.store_penalty(store)).key()
+    }
+}
+
+/// Scores a datastore from which `ever` hosts could run the VM if they were empty, and `now` hosts
+/// can run it now.
+pub fn score(
+    shape: &RequestShape,
+    dense: &Dense,
+    store: usize,
+    (ever, now): (u32, u32),
+    rule_penalty: u32,
+) -> DatastoreScore {
+    let row = &dense.stores[store];
+    let size = shape.one_disk().map_or(0, |disk| disk.size.0);
+    DatastoreScore {
+        rule_penalty,
+        crowded: now == 0,
+        hosts: Reverse(ever + u32::from(row.shared)),
+        load: DatastoreScore::load(row.charged.0.saturating_add(size), row.limit.0),
+        datastore: row.id,
     }
 }
 
@@ -111,9 +122,13 @@ fn state_of(class: &ShapeClass, dense: &Dense, leaf: usize) -> u8 {
     if class.tree.key(leaf) == REFUSED {
         return 0;
     }
+    EVER | if has_room(&class.shape, dense, leaf) { NOW } else { 0 }
+}
+
+/// Whether the host has enough free CPU and memory now.
+pub fn has_room(shape: &RequestShape, dense: &Dense, leaf: usize) -> bool {
     let row = &dense.rows[leaf];
-    let charge = class.shape.charge(row.overhead);
-    let now = charge.cpu <= row.limit.cpu.saturating_sub(row.charged.cpu)
-        && charge.memory <= row.limit.memory.saturating_sub(row.charged.memory);
-    EVER | if now { NOW } else { 0 }
+    let charge = shape.charge(row.overhead);
+    charge.cpu <= row.limit.cpu.saturating_sub(row.charged.cpu)
+        && charge.memory <= row.limit.memory.saturating_sub(row.charged.memory)
 }

@@ -70,25 +70,9 @@ impl PlacementIndex {
         place.map(|place| (place, Vec::new())).or_else(|| victims::displace(&fleet, query))
     }
 
-    /// Counts how many more such requests fit, up to `max`, by placing them one at a time and then
-    /// undoing the placements.
-    pub fn room_for(&mut self, query: &PlacementQuery<'_>, max: u64) -> u64 {
-        let mut tickets = Vec::new();
-        while (tickets.len() as u64) < max {
-            let Some(place) = self.decide(query) else { break };
-            let ticket = self.take(query, &place);
-            tickets.push(ticket);
-        }
-        let room = tickets.len() as u64;
-        for ticket in tickets.into_iter().rev() {
-            self.release_now(ticket);
-        }
-        room
-    }
-
     /// Releases the capacity that a proposed, uncommitted placement holds in the index at once,
     /// without waiting for the next `sync`.
-    fn release_now(&mut self, ticket: Ticket) {
+    pub(super) fn release_now(&mut self, ticket: Ticket) {
         let mut touched = Touched::default();
         self.release_ticket(ticket.0, &mut touched);
         let arrivals = self.arrivals;

@@ -192,6 +192,17 @@ impl World {
         let image = BTreeSet::from([store_id(100), store_id(102)]);
         self.check(&PlacementQuery::hold(ENDPOINT, spec))?;
         self.check(&PlacementQuery::hold(OTHER_ENDPOINT, spec))?;
+        for endpoint in [ENDPOINT, OTHER_ENDPOINT] {
+            let (index, query) = (&mut self.placement_index, PlacementQuery::hold(endpoint, spec));
+            if let Some(sum) = index.sum_room(&query) {
+                prop_assert_eq!(
+                    sum.min(200),
+                    index.try_room(&query, 200, &|| false),
+                    "{:?}",
+                    query
+                );
+            }
+        }
         let PlacementSpec { demand, labels } = spec;
         let start = PlacementQuery::start(ENDPOINT, demand, labels, Some(&image), store_id(100));
         self.check(&start)?;
@@ -204,6 +215,10 @@ impl World {
         let create = PlacementQuery::create(ENDPOINT, demand, labels, Some(&image));
         self.check(&create)?;
         self.check_datastore(&create)?;
+        let volume =
+            berth_model::DiskDemand { datastore: Some(store_id(100)), ..Default::default() };
+        let with_volume = &berth_model::Demand { disks: vec![volume], ..demand.clone() };
+        self.check_datastore(&PlacementQuery { demand: with_volume, ..create })?;
         self.check_datastore(&PlacementQuery { image: None, delta: Delta::Anywhere, ..create })
     }
 
@@ -211,6 +226,14 @@ impl World {
         let found: Option<DatastoreId> = self.placement_index.decide_datastore(query);
         prop_assert_eq!(found, scan::decide_datastore(&self.ahead, query), "{:?}", query);
         prop_assert_eq!(query.load, LoadBasis::Ever);
+        let matched = query.matched(&self.ahead);
+        let fits = |store: &berth_model::Datastore| {
+            let request = PlacementQuery { delta: Delta::New(store.id), ..*query };
+            let request = request.admission_request(&matched);
+            (query.delta == Delta::Anywhere || query.delta == request.delta)
+                && self.ahead.hosts().any(|host| self.ahead.admit(host, &request).is_ok())
+        };
+        prop_assert_eq!(found.is_some(), self.ahead.datastores().any(fits), "{:?}", query);
         Ok(())
     }
 }

@@ -1,7 +1,7 @@
 //! Decides single items and whole jobs on the placement index, and handles items that do not fit.
 
 use super::commands::{BatchBuilder, Decided};
-use super::explaining::{AssumedPlacement, ExplainRequest, ExplainTarget};
+use super::explaining::{Assumed, AssumedPlacement, ExplainRequest, ExplainTarget};
 use super::job::{AttemptClass, JobUnit, OrderedSpec, PlacementAttempt, PlacementJob};
 use super::request::{PlaceFailure, PlaceItemRequest, PlaceMode, PlacedItem};
 use super::slab::SlabKey;
@@ -9,12 +9,18 @@ use super::worker::{Now, PlacementWorker};
 use crate::placement::{PlacementIndex, PlacementQuery, Ticket};
 use crate::planner::parked::ParkedRefusal;
 use crate::planner::requeue::ChangeKinds;
-use berth_model::{EndpointId, Placement, PlacementSpec, Victim};
+use berth_model::{Demand, EndpointId, Placement, PlacementSpec, Victim};
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 /// Maximum number of retries for a placement that found no host while uncommitted placements, which
 /// could still fail, held capacity.
 const REFUSALS_MAX: u8 = 2;
+/// A request's first refusals are explained in full, until that has examined this many hosts. The
+/// number of those refusals stays within [`FULL_EXPLANATIONS`].
+const EXPLAINED_HOSTS_MAX: usize = 16_384;
+const FULL_EXPLANATIONS: RangeInclusive<usize> = 4..=64;
 
 /// A placement that was found and is counted in the placement index.
 struct FoundPlacement {
@@ -32,6 +38,15 @@ struct UnplacedItem {
 
 pub(super) fn class_of<R>(job: &PlacementJob<R>, item: &PlaceItemRequest) -> AttemptClass {
     AttemptClass::Shape(item.endpoint, OrderedSpec(Arc::clone(job.spec(item.wish))))
+}
+
+/// Whether `one` differs from `other` only by needing less CPU or memory.
+fn is_at_most(one: &PlacementSpec, other: &PlacementSpec) -> bool {
+    let Demand { cpu, memory, .. } = other.demand;
+    one.demand.cpu <= cpu
+        && one.demand.memory <= memory
+        && one.labels == other.labels
+        && Demand { cpu, memory, ..one.demand.clone() } == other.demand
 }
 
 /// Finds a placement and records it as pending in the placement index. `item` is only copied to the
@@ -217,18 +232,20 @@ impl<R> PlacementWorker<R> {
         let revision = self.index.as_ref().map_or(0, |index| index.fleet().index());
         // Unplaced items with the same endpoint and spec share one explanation of the refusal,
         // computed for the first of them.
-        let mut explained: Vec<(AttemptClass, u64)> = Vec::new();
+        let mut explained: BTreeMap<AttemptClass, u64> = BTreeMap::new();
+        let assumed = (!unplaced.is_empty()).then(|| self.assumed(key, &found)).flatten();
         for UnplacedItem { item, found_before } in unplaced {
             self.counts.refused += 1;
             let Some(job) = self.jobs.get(key) else { break };
             let class = class_of(job, &job.request.items[*item as usize]);
             let target = ExplainTarget::Item(key, *item);
-            match explained.iter().find(|(known, _)| *known == class) {
-                Some((_, number)) => self.explaining.join(*number, target),
+            match explained.get(&class) {
+                Some(number) => self.explaining.join(*number, target),
                 None => {
-                    let number =
-                        self.request_explanation(key, *item, &found[..*found_before], target);
-                    explained.push((class, number));
+                    let before = assumed.clone().map(|assumed| (assumed, *found_before));
+                    explained.extend(
+                        self.request_explanation(key, *item, before, target).map(|it| (class, it)),
+                    );
                 }
             }
         }
@@ -246,27 +263,15 @@ impl<R> PlacementWorker<R> {
     fn refuse_gang(&mut self, key: SlabKey, found: Vec<FoundPlacement>, unplaced: &[UnplacedItem]) {
         if let Some(UnplacedItem { item, found_before }) = unplaced.first() {
             self.counts.refused += 1;
-            self.request_explanation(
-                key,
-                *item,
-                &found[..*found_before],
-                ExplainTarget::Whole(key, *item),
-            );
+            let before = self.assumed(key, &found).map(|assumed| (assumed, *found_before));
+            self.request_explanation(key, *item, before, ExplainTarget::Whole(key, *item));
         }
         self.drop_found(found);
     }
 
-    /// Requests an explanation of why one item does not fit, assuming that the placements in
-    /// `found` are reserved.
-    fn request_explanation(
-        &mut self,
-        key: SlabKey,
-        item: u32,
-        found: &[FoundPlacement],
-        target: ExplainTarget,
-    ) -> u64 {
-        let (Some(job), Some(index)) = (self.jobs.get(key), &self.index) else { return 0 };
-        let before = found.iter().map(|found| {
+    fn assumed(&self, key: SlabKey, found: &[FoundPlacement]) -> Option<Arc<Assumed>> {
+        let job = self.jobs.get(key)?;
+        let placements = found.iter().map(|found| {
             let request = job.request.items[found.item as usize];
             AssumedPlacement {
                 id: request.id,
@@ -276,16 +281,49 @@ impl<R> PlacementWorker<R> {
                 victims: found.victims.clone(),
             }
         });
+        Some(Assumed::new(placements.collect()))
+    }
+
+    /// Requests an explanation of why one item does not fit, assuming that the placements `before`
+    /// are reserved. Returns the explanation's number, unless a smaller item's explanation is used.
+    fn request_explanation(
+        &mut self,
+        key: SlabKey,
+        item: u32,
+        before: Option<(Arc<Assumed>, usize)>,
+        target: ExplainTarget,
+    ) -> Option<u64> {
+        let (job, index) = (self.jobs.get_mut(key)?, self.index.as_ref()?);
         let request = job.request.items[item as usize];
+        let spec = Arc::clone(job.spec(request.wish));
+        let affordable = EXPLAINED_HOSTS_MAX / index.fleet().hosts().len().max(1);
+        let is_full = job.explanations.len()
+            < affordable.clamp(*FULL_EXPLANATIONS.start(), *FULL_EXPLANATIONS.end());
+        // Every host refuses a larger item for the reason that it refused a smaller one.
+        let is_smaller = |(number, endpoint, other): &&(u64, EndpointId, Arc<PlacementSpec>)| {
+            *endpoint == request.endpoint
+                && is_at_most(other, &spec)
+                && self.explaining.is_pending(*number)
+        };
+        if !is_full
+            && let ExplainTarget::Item(..) = target
+            && let Some((number, ..)) = job.explanations.iter().rfind(is_smaller)
+        {
+            self.explaining.join(*number, ExplainTarget::Summary(key, item));
+            return None;
+        }
         let explain_request = ExplainRequest {
             fleet: Arc::clone(index.fleet()),
-            before: before.collect(),
+            before: before.filter(|(_, count)| *count > 0),
+            suggests: is_full,
             id: request.id,
             endpoint: request.endpoint,
-            spec: Arc::clone(job.spec(request.wish)),
+            spec: Arc::clone(&spec),
             hosts: job.request.explain_hosts,
         };
-        self.explaining.enqueue(explain_request, target)
+        let number = self.explaining.enqueue(explain_request, target);
+        job.explanations.push((number, request.endpoint, spec));
+        Some(number)
     }
 
     /// Whether a placement refusal is final: no uncommitted placement could still fail and free
@@ -332,7 +370,7 @@ impl<R> PlacementWorker<R> {
                 self.request_explanation(
                     attempt.key,
                     item,
-                    &[],
+                    None,
                     ExplainTarget::Item(attempt.key, item),
                 );
             }

@@ -6,20 +6,22 @@ use super::job::{AttemptClass, OrderedSpec};
 use super::slab::SlabKey;
 use super::worker::PlacementWorker;
 use crate::fleet::Fleet;
-use crate::placement::{PlacementQuery, explain};
+use crate::placement::{PlacementQuery, explain_with};
 use berth_model::command::{Command, CommandBody, Planned, Principal, Reserve, ReserveItem};
 use berth_model::{
     EndpointId, Explanation, Placement, PlacementSpec, RequestId, ReservationId, Victim,
 };
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 /// A request to explain why one item could not be placed.
 #[derive(Debug)]
 pub(super) struct ExplainRequest {
     pub fleet: Arc<Fleet>,
-    /// Placements of the earlier items in the same request.
-    pub before: Vec<AssumedPlacement>,
+    /// The placements of the same request, and how many of them precede this item.
+    pub before: Option<(Arc<Assumed>, usize)>,
+    /// Whether to search for a change that would make the item fit.
+    pub suggests: bool,
     /// The item's reservation ID. It affects the explanation, because admission control can refuse
     /// one ID and admit another.
     pub id: ReservationId,
@@ -28,9 +30,36 @@ pub(super) struct ExplainRequest {
     pub hosts: usize,
 }
 
+/// The placements of one request's items, shared by the explanations of its refused items.
+#[derive(Debug)]
+pub(super) struct Assumed {
+    placements: Vec<AssumedPlacement>,
+    /// The fleet of the latest explanation, and the number of `placements` that it has. Explanations
+    /// are computed in the order of the items, so each placement is usually applied once.
+    latest: Mutex<Option<(Fleet, usize)>>,
+}
+
+impl Assumed {
+    pub fn new(placements: Vec<AssumedPlacement>) -> Arc<Assumed> {
+        Arc::new(Assumed { placements, latest: Mutex::new(None) })
+    }
+
+    /// Returns a copy of `fleet` in which the first `count` placements are reserved.
+    fn reserved_in(&self, fleet: &Fleet, count: usize) -> Fleet {
+        let mut latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
+        let earlier = latest.take().filter(|(_, applied)| *applied <= count);
+        let (mut fleet, applied) = earlier.unwrap_or_else(|| (fleet.clone(), 0));
+        if applied < count {
+            reserve(&mut fleet, &self.placements[applied..count]);
+        }
+        *latest = Some((fleet.clone(), count));
+        fleet
+    }
+}
+
 /// Placement of an earlier item of a request. It counts as reserved while a later item's refusal is
 /// explained.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct AssumedPlacement {
     pub id: ReservationId,
     pub endpoint: EndpointId,
@@ -43,6 +72,8 @@ pub(super) struct AssumedPlacement {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ExplainTarget {
     Item(SlabKey, u32),
+    /// An item that gets only the refusal counts of a smaller item.
+    Summary(SlabKey, u32),
     /// A whole gang, with the position of the item that does not fit.
     Whole(SlabKey, u32),
 }
@@ -50,7 +81,9 @@ pub(super) enum ExplainTarget {
 impl ExplainTarget {
     fn key(self) -> SlabKey {
         match self {
-            ExplainTarget::Item(key, _) | ExplainTarget::Whole(key, _) => key,
+            ExplainTarget::Item(key, _)
+            | ExplainTarget::Summary(key, _)
+            | ExplainTarget::Whole(key, _) => key,
         }
     }
 }
@@ -74,7 +107,7 @@ impl ExplainQueue {
     pub fn enqueue(&mut self, request: ExplainRequest, target: ExplainTarget) -> u64 {
         let class = AttemptClass::Shape(request.endpoint, OrderedSpec(Arc::clone(&request.spec)));
         let key = (class, request.hosts);
-        let is_exclusive = !request.before.is_empty();
+        let is_exclusive = request.before.is_some();
         if !is_exclusive && let Some(number) = self.open.get(&key) {
             let number = *number;
             self.join(number, target);
@@ -87,6 +120,10 @@ impl ExplainQueue {
         self.queue.push_back((self.last, request));
         self.targets.insert(self.last, vec![target]);
         self.last
+    }
+
+    pub fn is_pending(&self, number: u64) -> bool {
+        self.targets.contains_key(&number)
     }
 
     pub fn join(&mut self, number: u64, target: ExplainTarget) {
@@ -112,22 +149,16 @@ pub struct Explained {
 impl ExplainTask {
     /// Computes why the item cannot be placed. Scans every host.
     pub fn run(self) -> Explained {
-        let ExplainRequest { fleet, before, id, endpoint, spec, hosts } = self.request;
+        let ExplainRequest { fleet, before, suggests, id, endpoint, spec, hosts } = self.request;
         let index = fleet.index();
         let query = PlacementQuery::hold(endpoint, &spec).with_id(id.as_bytes());
-        let explanation = if before.is_empty() {
-            explain(&fleet, &query, hosts)
-        } else {
-            explain(&with_assumed(&fleet, before), &query, hosts)
-        };
+        let assumed = before.map(|(assumed, count)| assumed.reserved_in(&fleet, count));
+        let explanation = explain_with(assumed.as_ref().unwrap_or(&fleet), &query, hosts, suggests);
         Explained { number: self.number, index, explanation }
     }
 }
 
-/// Returns a copy of the fleet in which `before`, the placements of the request's earlier items,
-/// are reserved.
-fn with_assumed(fleet: &Fleet, before: Vec<AssumedPlacement>) -> Fleet {
-    let mut fleet = fleet.clone();
+fn reserve(fleet: &mut Fleet, before: &[AssumedPlacement]) {
     let reservation = |victim: &Victim| match victim {
         Victim::Reservation(_) => true,
         Victim::ContainerVm(_) => false,
@@ -138,7 +169,7 @@ fn with_assumed(fleet: &Fleet, before: Vec<AssumedPlacement>) -> Fleet {
         items: Vec::with_capacity(before.len()),
         gang: None,
     };
-    for (spec_position, assumed) in (0..).zip(before) {
+    for (spec_position, assumed) in (0..).zip(before.iter().cloned()) {
         let AssumedPlacement { id, endpoint, spec: shape, place, mut victims } = assumed;
         victims.retain(reservation);
         reserve.wishes.push(shape);
@@ -160,7 +191,6 @@ fn with_assumed(fleet: &Fleet, before: Vec<AssumedPlacement>) -> Fleet {
     // Errors are ignored: a rejected reservation allocates nothing, so the refusal is then
     // explained on a fleet without that reservation.
     let _ = fleet.apply(fleet.index(), fleet.time(), command);
-    fleet
 }
 
 impl<R> PlacementWorker<R> {
@@ -190,6 +220,11 @@ impl<R> PlacementWorker<R> {
             match target {
                 ExplainTarget::Item(key, item) => {
                     self.answer_item(key, item, Err(Box::new(explanation.clone())), *index);
+                }
+                ExplainTarget::Summary(key, item) => {
+                    let summary =
+                        Explanation { hosts: Vec::new(), relaxation: None, ..explanation.clone() };
+                    self.answer_item(key, item, Err(Box::new(summary)), *index);
                 }
                 ExplainTarget::Whole(key, blocker) => {
                     let Some(job) = self.jobs.get_mut(key) else { continue };

@@ -26,6 +26,8 @@ pub(super) struct PlacementJob<R> {
     pub has_unknown_outcome: bool,
     /// Number of this request's items in `Reserve` commands whose outcome is not known yet.
     pub in_flight: u32,
+    /// The explanations that were requested for refused items: the number, endpoint and spec of each.
+    pub explanations: Vec<(u64, EndpointId, Arc<PlacementSpec>)>,
     /// The failure to report if the deadline passes.
     pub failure: PlaceFailure,
 }
@@ -119,6 +121,7 @@ impl<R> PlacementJob<R> {
             blocker: None,
             has_unknown_outcome: false,
             in_flight: 0,
+            explanations: Vec::new(),
             failure: PlaceFailure::Full,
         }
     }

@@ -307,6 +307,58 @@ fn dry_run_returns_placements_without_reserving() {
 }
 
 #[test]
+fn refusals_of_a_dry_run_count_earlier_items_without_applying_them_again() {
+    // Each pair has an item that fits, and one that just fails to fit after all earlier items.
+    let visits = |pairs: u64| {
+        let mut world = World::new(1, 1);
+        let mut dry = world.new_request(2 * pairs as usize, small());
+        let sizes = (1..=pairs).flat_map(|placed| [1, 4001 - placed]);
+        let demands = sizes.map(|cpu| Demand {
+            cpu: MilliCpus(cpu),
+            memory: Bytes::mib(6),
+            machine_memory: Some(Bytes::mib(8)),
+            ..small()
+        });
+        dry.wishes =
+            demands.map(|demand| Arc::new(PlacementSpec { demand, labels: [].into() })).collect();
+        dry.items.iter_mut().zip(0..).for_each(|(item, position)| item.wish = position);
+        world.submit(0, "dry", PlaceBatch { mode: PlaceMode::Decide, ..dry });
+        let ((), visits) = crate::fleet::count_visits(|| world.turn(0));
+        for (position, pair) in world.answer("dry").unwrap().items.chunks(2).enumerate() {
+            let explanation = pair[1].as_ref().unwrap_err();
+            assert!(pair[0].is_ok());
+            assert_eq!(explanation.refused, [(Filter::Capacity, 1)].into(), "{position}");
+            assert_eq!(explanation.relaxation.is_some(), position < 64, "{position}");
+        }
+        visits
+    };
+    let (few, many) = (visits(30), visits(120));
+    assert!(many <= 4 * few, "{few}, then {many}");
+}
+
+#[test]
+fn later_refusals_of_larger_items_reuse_the_counts_of_a_smaller_item() {
+    let visits = |items: u64| {
+        let mut world = World::new(40, 1);
+        let mut dry = world.new_request(items as usize, small());
+        let demands = (0..items).map(|more| Demand { cpu: MilliCpus(5000 + more), ..small() });
+        dry.wishes =
+            demands.map(|demand| Arc::new(PlacementSpec { demand, labels: [].into() })).collect();
+        dry.items.iter_mut().zip(0..).for_each(|(item, position)| item.wish = position);
+        world.submit(0, "dry", PlaceBatch { mode: PlaceMode::Decide, ..dry });
+        let ((), visits) = crate::fleet::count_visits(|| world.turn(0));
+        for (position, item) in world.answer("dry").unwrap().items.iter().enumerate() {
+            let explanation = item.as_ref().unwrap_err();
+            assert_eq!(explanation.refused, [(Filter::Capacity, 40)].into(), "{position}");
+            assert_eq!(explanation.hosts.is_empty(), position >= 64, "{position}");
+        }
+        visits
+    };
+    // A further item scores each of the 48 leaves of the placement index once.
+    assert!(visits(200) - visits(100) <= 100 * 48);
+}
+
+#[test]
 fn repeated_request_returns_existing_reservation() {
     let mut world = World::new(1, 2);
     let request = world.new_request(1, full_host());

@@ -11,9 +11,10 @@ use berth_model::availability::{
     FailoverBlocker, Finding, HaPolicy, Incident, IsolationResponse, Promise,
 };
 use berth_model::{
-    ContainerVm, Datastore, DatastoreId, FeatureLevel, Host, HostId, Scope, Victim, VmState,
+    ClusterId, ContainerVm, Datastore, DatastoreId, FeatureLevel, HostId, Scope, Victim, VmState,
 };
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 /// Maximum time in seconds that a fenced run gets to stop before it is killed. Also used if the
 /// container's stop timeout is unlimited.
@@ -105,18 +106,21 @@ impl Fleet {
         let volumes: Vec<DatastoreId> =
             demand.disks.iter().filter_map(|disk| disk.datastore).collect();
         let home = self.host(lost).map(|host| host.cluster);
-        let is_target = |host: &Host| {
-            host.id != lost && home.is_none_or(|home| self.may_fail_over(vm, home, host))
-        };
-        let is_reached = |one: &DatastoreId| self.is_reached_by(is_target, *one, &volumes);
+        let is_target = |cluster| home.is_none_or(|home| self.may_fail_over(vm, home, cluster));
+        let is_reached = |one: &DatastoreId| self.is_reached_by(is_target, lost, *one, &volumes);
         if !volumes.first().is_none_or(is_reached) {
             return Err(FailoverBlocker::VolumeLost);
         }
         let image = self.image_datastores(vm);
-        if !image.is_none_or(|with_image| with_image.iter().any(is_reached)) {
+        let own = vm.datastore.filter(is_reached);
+        let is_beside_delta =
+            |with_image: &BTreeSet<_>| own.is_some_and(|it| with_image.contains(&it));
+        if !image.is_none_or(|with_image| {
+            is_beside_delta(with_image) || with_image.iter().any(is_reached)
+        }) {
             return Err(FailoverBlocker::ImageLost);
         }
-        if let Some(own) = vm.datastore.filter(is_reached) {
+        if let Some(own) = own {
             return Ok(own);
         }
         if !ha_policy.delta_is_expendable || demand.datastore.is_some() {
@@ -126,7 +130,8 @@ impl Fleet {
         let request = AdmissionRequest::create(demand, image).by(vm.endpoint(), &matched);
         let mut datastores: Vec<&Datastore> = self.datastores().collect();
         // Prefer shared datastores, which survive the next host failure.
-        datastores.sort_by_key(|one| Reverse((one.hosts.len(), self.free_on_datastore(one))));
+        datastores
+            .sort_by_cached_key(|one| Reverse((one.hosts.len(), self.free_on_datastore(one))));
         // Skip a datastore with an orphaned delta disk of this VM. The old disk would be mistaken
         // for the new one and then discarded.
         let has_leftover = |one: &Datastore| self.has_leftover_on(one.id, vm.id);
@@ -147,20 +152,24 @@ impl Fleet {
             .ok_or(FailoverBlocker::NoDatastore)
     }
 
-    /// Returns whether some connected host that satisfies `is_target` reaches `datastore` and all
-    /// of `others`.
+    /// Returns whether some connected host other than `lost`, in a cluster that satisfies
+    /// `is_target`, reaches `datastore` and all of `others`.
     fn is_reached_by(
         &self,
-        is_target: impl Fn(&Host) -> bool,
+        is_target: impl Fn(ClusterId) -> bool,
+        lost: HostId,
         datastore: DatastoreId,
         others: &[DatastoreId],
     ) -> bool {
-        let hosts = self.datastore(datastore).into_iter().flat_map(|one| one.hosts.iter());
-        hosts.filter_map(|id| self.host(*id)).any(|host| {
-            is_target(host)
-                && is_connected(&host.state)
-                && others.iter().all(|id| host.facts.datastores.contains_key(id))
-        })
+        let has_target =
+            |cluster| self.levels.connected_in(cluster).next().is_some() && is_target(cluster);
+        self.clusters_at(datastore).any(has_target)
+            && self.hosts_at(datastore).any(|host| {
+                host.id != lost
+                    && is_connected(&host.state)
+                    && is_target(host.cluster)
+                    && others.iter().all(|id| host.facts.datastores.contains_key(id))
+            })
     }
 }
 

@@ -1,0 +1,320 @@
+//! The work of a request does not grow with the cell. Each test counts the records that are read,
+//! or the bytes that are sent, in a cell and in one with four times as many hosts.
+
+use super::super::testing::*;
+use crate::directory::{SentDirectory, SentRanges, directory_for, hosts_concerned, ranges_for};
+use crate::fleet::{Fleet, count_visits};
+use crate::placement::{Guides, PlacementIndex, PlacementQuery, relocation, scan};
+use crate::planner::{PlanOutcome, Planner};
+use crate::whatif::{self, Effort, WhatIfQuery, WhatIfResult};
+use berth_model::command::{NewRule, Planned};
+use berth_model::network::{ADDRESS_RANGES_LABEL, ADDRESSES_LABEL, SWITCH_LABEL};
+use berth_model::{
+    Bytes, Change, ClusterId, ClusterPolicy, CommandBody, Demand, DiskDemand, EndpointId,
+    EndpointPolicy, HostId, MilliCpus, PlacementSpec, RuleId, RuleKind, RuleSpec, Scope, Strength,
+    SwitchAddress, Timestamp,
+};
+use berth_wire::codec;
+use std::cell::Cell as Counter;
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+const TENANT: EndpointId = EndpointId::from_bytes([7; 16]);
+const CLUSTER_HOSTS: u32 = 40;
+const SIZES: [u32; 2] = [16 * CLUSTER_HOSTS, 64 * CLUSTER_HOSTS];
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Layout {
+    /// Clusters of 40 hosts, two of which the tenant may use.
+    Listed,
+    /// Clusters of 40 hosts, all of which the tenant may use.
+    Unlisted,
+    OneCluster,
+}
+
+struct Large {
+    fleet: Arc<Fleet>,
+    planner: Planner,
+}
+
+fn large_host_id(number: u32) -> HostId {
+    HostId::from_bytes(u128::from(number + 1).to_be_bytes())
+}
+
+fn cluster_id(number: u8) -> ClusterId {
+    ClusterId::from_bytes([100 + number; 16])
+}
+
+impl Large {
+    /// Each cluster has one datastore, with the image. Racks have eight hosts.
+    fn new(hosts: u32, layout: Layout) -> Large {
+        let mut cell = Large { fleet: Arc::default(), planner: Planner::default() };
+        cell.apply(EndpointId::SYSTEM, found_cell());
+        let cluster_of =
+            |host| if layout == Layout::OneCluster { 0 } else { (host / CLUSTER_HOSTS) as u8 };
+        let clusters = 0..=cluster_of(hosts - 1);
+        for number in clusters.clone() {
+            let (id, name) = (cluster_id(number), format!("c{number}"));
+            let policy = ClusterPolicy::default();
+            cell.apply(EndpointId::SYSTEM, CommandBody::CreateCluster { id, name, policy });
+        }
+        for number in 0..hosts {
+            let cluster = cluster_of(number);
+            let mut facts = switched(1, facts(1, &format!("c{cluster}"), &[cluster]));
+            facts.name = format!("h{number}");
+            facts.supply.domain = vec![("rack".to_owned(), format!("r{}", number / 8))];
+            let (address, mut key) = (Ipv4Addr::from_bits((10 << 24) + number), [0; 32]);
+            key[..4].copy_from_slice(&number.to_be_bytes());
+            let switch = SwitchAddress { address: (address, 7950).into(), key };
+            let labels = format!(
+                "{SWITCH_LABEL}={switch},{ADDRESSES_LABEL}={address},{ADDRESS_RANGES_LABEL}=1"
+            );
+            facts.labels.extend(self::labels(&labels));
+            let (host, facts) = (large_host_id(number), Box::new(facts));
+            cell.apply(EndpointId::SYSTEM, CommandBody::HostSeen { host, facts });
+        }
+        let (name, defaults) = ("tenant".to_owned(), Default::default());
+        cell.apply(EndpointId::SYSTEM, CommandBody::CreateEndpoint { id: TENANT, name, defaults });
+        if layout == Layout::Listed {
+            cell.list_clusters(&[3, 4]);
+        }
+        clusters.for_each(|datastore| drop(cell.apply(TENANT, new_image(&[], datastore))));
+        cell.apply(TENANT, CommandBody::CreateNetwork(Box::new(new_network(1))));
+        let apart = RuleKind::Apart { scope: Scope::Host, unless_same: None };
+        cell.apply(TENANT, rule(1, "app=web", apart));
+        let kind = RuleKind::Spread { scope: Scope::Domain("rack".to_owned()), max_skew: 1 };
+        let strength = Strength::Preferred { weight: 10 };
+        let spec = RuleSpec { selector: selector("app=web"), each: None, strength, kind };
+        let (id, name) = (RuleId::from_bytes([2; 16]), "spread".to_owned());
+        let spread = NewRule { id, name, spec, labels: BTreeMap::new() };
+        cell.apply(TENANT, CommandBody::CreateRule(Box::new(spread)));
+        cell
+    }
+
+    fn list_clusters(&mut self, numbers: &[u8]) {
+        let clusters = numbers.iter().copied().map(cluster_id).collect();
+        let policy = Box::new(EndpointPolicy { clusters, ..EndpointPolicy::default() });
+        let body = CommandBody::SetEndpointPolicy { endpoint: TENANT, policy, image_store: None };
+        self.apply(EndpointId::SYSTEM, body);
+    }
+
+    fn apply(&mut self, endpoint: EndpointId, body: CommandBody) -> Change {
+        let (index, command) = (self.fleet.index() + 1, command(endpoint, body));
+        Arc::make_mut(&mut self.fleet).apply(index, Timestamp(index), command).unwrap()
+    }
+
+    fn plan(&mut self) {
+        let plan = self.planner.plan(&self.fleet, 0);
+        let planned = Planned { at: plan.planned_at, by: 0 };
+        let place = CommandBody::Place { planned, items: plan.items };
+        let Change::Placed { items } = self.apply(EndpointId::SYSTEM, place) else { panic!() };
+        self.planner.settle(plan.number, &PlanOutcome::Applied(&items), &self.fleet, 0);
+    }
+
+    /// Creates and starts a container VM on the network, as the APIs do. Returns its host.
+    fn run(&mut self, n: u8, has_port: bool) -> HostId {
+        let mut spec = attached(vec![nic(1)], Vec::from_iter(has_port.then(|| port(0, 0))));
+        spec.labels = labels("app=web");
+        self.apply(TENANT, new_container(n, spec));
+        self.plan();
+        let vm = self.fleet.container(vm_id(n)).unwrap();
+        assert_eq!(relocation::for_start(&self.fleet, vm, false), None);
+        self.apply(TENANT, CommandBody::StartContainer { id: vm_id(n) });
+        self.plan();
+        self.fleet.container(vm_id(n)).unwrap().state.charged().expect("a host").0
+    }
+
+    fn serving(&self) -> usize {
+        let serves =
+            |host: &HostId| !directory_for(&self.fleet, *host, &mut None).unwrap().ports.is_empty();
+        self.fleet.hosts().map(|host| host.id).filter(serves).count()
+    }
+}
+
+#[track_caller]
+fn assert_constant(layout: Layout, measure: impl Fn(Large) -> u64) {
+    let [small, large] = SIZES.map(|hosts| measure(Large::new(hosts, layout)));
+    assert!(small > 0 && large <= small + small / 4, "{layout:?}: {small}, then {large}");
+}
+
+/// Returns the size of the messages that bring a host's directory up to date.
+fn bytes_for(fleet: &Fleet, host: HostId, sent: &mut (Option<SentDirectory>, SentRanges)) -> u64 {
+    let update = directory_for(fleet, host, &mut sent.0).map(|it| codec::encode(&it).len());
+    let ranges =
+        ranges_for(sent.0.as_ref().unwrap(), &mut sent.1).map(|it| codec::encode(&it).len());
+    (update.unwrap_or(0) + ranges.unwrap_or(0)) as u64
+}
+
+#[test]
+fn creating_and_starting_a_vm_reads_the_same_number_of_records() {
+    for layout in [Layout::Listed, Layout::Unlisted, Layout::OneCluster] {
+        assert_constant(layout, |mut cell| {
+            // The first request builds the placement index.
+            cell.run(1, true);
+            count_visits(|| cell.run(2, true)).1
+        });
+    }
+}
+
+#[test]
+fn placing_a_volume_or_a_vm_with_a_volume_reads_the_same_number_of_records() {
+    for layout in [Layout::Listed, Layout::Unlisted, Layout::OneCluster] {
+        assert_constant(layout, |cell| {
+            let mut index = PlacementIndex::new(Arc::clone(&cell.fleet));
+            let mut ask = |name: &str| {
+                let labels = BTreeMap::new();
+                let disk = DiskDemand {
+                    name: name.to_owned(),
+                    size: Bytes::gib(1),
+                    ..DiskDemand::default()
+                };
+                let new = Demand { disks: vec![disk.clone()], ..demand() };
+                let place = index.decide(&PlacementQuery::create(TENANT, &new, &labels, None));
+                let datastore = Some(place.unwrap().disks[0]);
+                let mounting = Demand {
+                    disks: vec![DiskDemand { size: Bytes::ZERO, datastore, ..disk }],
+                    ..new
+                };
+                let query = PlacementQuery::create(TENANT, &mounting, &labels, None);
+                assert_eq!(index.decide_datastore(&query), datastore);
+            };
+            ask("first");
+            count_visits(|| ask("second")).1
+        });
+    }
+}
+
+#[test]
+fn scan_reads_only_the_hosts_of_the_endpoints_clusters() {
+    assert_constant(Layout::Listed, |cell| {
+        let (demand, labels) = (demand(), labels("app=web"));
+        let query = PlacementQuery::run(TENANT, &demand, &labels, None);
+        let decide = || {
+            scan::decide(&cell.fleet, &Guides::default(), &query)
+                .zip(scan::decide_datastore(&cell.fleet, &query))
+        };
+        count_visits(|| decide().unwrap()).1
+    });
+}
+
+#[test]
+fn full_directory_of_a_host_has_the_same_size() {
+    for (layout, has_port) in
+        [(Layout::Listed, true), (Layout::Unlisted, true), (Layout::OneCluster, false)]
+    {
+        assert_constant(layout, |mut cell| {
+            let host = cell.run(1, has_port);
+            let (bytes, visits) =
+                count_visits(|| bytes_for(&cell.fleet, host, &mut Default::default()));
+            bytes + visits
+        });
+    }
+}
+
+#[test]
+fn new_port_sends_the_same_number_of_bytes_to_all_hosts_together() {
+    for layout in [Layout::Listed, Layout::Unlisted] {
+        assert_constant(layout, |mut cell| {
+            let mut sent: BTreeMap<HostId, _> =
+                cell.fleet.hosts().map(|it| (it.id, Default::default())).collect();
+            let mut seen = cell.fleet.network_locations();
+            let mut send = |fleet: &Fleet| {
+                let concerned = hosts_concerned(fleet, &mut seen);
+                let bytes =
+                    sent.iter_mut().map(|(host, sent)| (*host, bytes_for(fleet, *host, sent)));
+                (concerned, bytes.filter(|(_, bytes)| *bytes > 0).collect::<BTreeMap<_, _>>())
+            };
+            send(&cell.fleet);
+            cell.run(1, true);
+            let (concerned, bytes) = send(&cell.fleet);
+            assert!(concerned.iter().eq(bytes.keys()));
+            bytes.values().sum()
+        });
+    }
+}
+
+#[test]
+fn ranges_cover_every_host_address_and_follow_removals() {
+    let mut cell = Large::new(SIZES[0], Layout::Listed);
+    let host = cell.run(1, false);
+    let (mut sent, mut sent_ranges) = (None, SentRanges::default());
+    let mut ranges = |fleet: &Fleet| {
+        directory_for(fleet, host, &mut sent);
+        ranges_for(sent.as_ref().unwrap(), &mut sent_ranges).map(|update| update.ranges)
+    };
+    let address = |number| Ipv4Addr::from_bits((10 << 24) + number);
+    assert_eq!(ranges(&cell.fleet), Some(vec![(address(0), Some(address(SIZES[0] - 1)))]));
+    assert_eq!(ranges(&cell.fleet), None);
+
+    let mut facts = Box::new((*cell.fleet.host(large_host_id(0)).unwrap().facts).clone());
+    facts.labels.insert(ADDRESSES_LABEL.to_owned(), "2001:db8::1".to_owned());
+    cell.apply(EndpointId::SYSTEM, CommandBody::HostSeen { host: large_host_id(0), facts });
+    cell.fleet.check_invariants().unwrap();
+    let expected = vec![(address(0), None), (address(1), Some(address(SIZES[0] - 1)))];
+    assert_eq!(ranges(&cell.fleet), Some(expected));
+    let addresses = directory_for(&cell.fleet, host, &mut None).unwrap().addresses;
+    assert_eq!(addresses.len(), CLUSTER_HOSTS as usize + 1, "its own cluster, and the IPv6 host");
+}
+
+#[test]
+fn endpoint_keeps_cell_wide_ports_only_if_created_among_at_most_eight_clusters() {
+    // With `main` and `side`, which have no hosts, these cells have eight and nine clusters.
+    let mut small = Large::new(6 * CLUSTER_HOSTS, Layout::Unlisted);
+    small.run(1, true);
+    let (id, name, policy) = (cluster_id(99), "ninth".to_owned(), ClusterPolicy::default());
+    small.apply(EndpointId::SYSTEM, CommandBody::CreateCluster { id, name, policy });
+    small.fleet.check_invariants().unwrap();
+    assert_eq!(small.serving(), 240);
+
+    let mut large = Large::new(7 * CLUSTER_HOSTS, Layout::Unlisted);
+    large.run(1, true);
+    assert_eq!(large.serving(), 40);
+    large.list_clusters(&[0, 1, 2, 3, 4, 5, 6]);
+    assert_eq!(large.serving(), 280);
+    large.list_clusters(&[]);
+    large.apply(EndpointId::SYSTEM, CommandBody::RemoveCluster { cluster: OTHER_CLUSTER });
+    large.fleet.check_invariants().unwrap();
+    assert_eq!(large.serving(), 280);
+}
+
+fn capacity_of(cpu: u64) -> WhatIfQuery {
+    let demand =
+        Demand { cpu: MilliCpus(cpu), memory: Bytes::mib(1), disk: Bytes::ZERO, ..demand() };
+    let wish = Arc::new(PlacementSpec { demand, labels: BTreeMap::new() });
+    WhatIfQuery::Capacity { endpoint: TENANT, wish, most: 100_000 }
+}
+
+#[test]
+fn capacity_reads_the_same_number_of_records_however_many_vms_fit() {
+    let cell = Large::new(SIZES[0], Layout::Unlisted);
+    let [few, many] =
+        [4000, 500].map(|cpu| count_visits(|| whatif::answer(&cell.fleet, &capacity_of(cpu))));
+    let now = |result: &WhatIfResult| match result {
+        WhatIfResult::Capacity(capacity) => capacity.now,
+        WhatIfResult::Moves(moves) => panic!("{moves:?}"),
+    };
+    assert!(now(&many.0) >= 2 * now(&few.0), "{few:?} {many:?}");
+    assert_eq!(many.1, few.1);
+}
+
+#[test]
+fn exhaustive_capacity_loses_every_host_unless_it_is_cancelled() {
+    let cell = Large::new(7 * CLUSTER_HOSTS, Layout::Unlisted);
+    let ask = |is_exhaustive, polls_max| {
+        let polls = Counter::new(0);
+        let is_cancelled = &|| polls.replace(polls.get() + 1) >= polls_max;
+        let effort = Effort { is_exhaustive, is_cancelled };
+        let (result, visits) =
+            count_visits(|| whatif::answer_with(&cell.fleet, &capacity_of(1000), effort));
+        let loss = result.map(|result| match result {
+            WhatIfResult::Capacity(capacity) => capacity.after_loss.unwrap(),
+            WhatIfResult::Moves(moves) => panic!("{moves:?}"),
+        });
+        (loss.map(|loss| (loss.tried, loss.exact)), visits)
+    };
+    assert_eq!(ask(false, u32::MAX).0, Some((16, false)));
+    let ((complete, all), (cancelled, some)) = (ask(true, u32::MAX), ask(true, 5));
+    assert_eq!((complete, cancelled), (Some((280, true)), None));
+    assert!(some < all / 10, "{some} of {all}");
+}

@@ -1,0 +1,118 @@
+//! Counts how many more identical requests fit.
+//!
+//! Guarantees: the count equals the number of requests that can be placed one after another. Where
+//! the order of the placements cannot matter, it is summed host by host instead. A property test
+//! compares the two.
+
+use super::PlacementIndex;
+use super::direct::Scorer;
+use super::shape::{RequestShape, TAKES_DISK};
+use super::tree::REFUSED;
+use crate::placement::{LoadBasis, PlacementQuery};
+use berth_model::{Admission, Bytes};
+use std::collections::BTreeMap;
+
+/// Number of placements between two checks for cancellation.
+const CHECK_INTERVAL: usize = 256;
+
+impl PlacementIndex {
+    /// Counts how many more such requests fit, up to `max`.
+    pub fn room_for(&mut self, query: &PlacementQuery<'_>, max: u64) -> u64 {
+        self.sum_room(query).map_or_else(|| self.try_room(query, max, &|| false), |it| it.min(max))
+    }
+
+    /// Places up to `max` requests one at a time, and then undoes the placements. Stops early if
+    /// `is_cancelled`.
+    pub(crate) fn try_room(
+        &mut self,
+        query: &PlacementQuery<'_>,
+        max: u64,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> u64 {
+        let mut tickets = Vec::new();
+        while (tickets.len() as u64) < max {
+            if tickets.len().is_multiple_of(CHECK_INTERVAL) && is_cancelled() {
+                break;
+            }
+            let Some(place) = self.decide(query) else { break };
+            tickets.push(self.take(query, &place));
+        }
+        let room = tickets.len() as u64;
+        for ticket in tickets.into_iter().rev() {
+            self.release_now(ticket);
+        }
+        room
+    }
+
+    /// Sums the room of all hosts. Returns `None` if one placement can affect another in other ways
+    /// than through its host's CPU and memory and the space of its datastores.
+    pub(crate) fn sum_room(&mut self, query: &PlacementQuery<'_>) -> Option<u64> {
+        self.refresh();
+        let matched = self.matched(query);
+        let (fleet, dense) = (&*self.fleet, &self.dense);
+        let shape = RequestShape::of(query, &matched, false);
+        let has_quota =
+            fleet.endpoint(query.endpoint).is_some_and(|it| it.quota != Default::default());
+        if has_quota
+            || query.load != LoadBasis::Now
+            || query.instead_of.is_some()
+            || shape.assigns_per_host
+            || shape.needs_more_than_cpu_and_memory()
+            || matched.required.iter().any(|rule| rule.scope().is_some())
+        {
+            return None;
+        }
+        let is_new = query.admission_request(&matched).is_new();
+        let size = shape.one_disk().map(|disk| disk.size).filter(|it| is_new && *it > Bytes::ZERO);
+        let scorer = Scorer::new(fleet, dense, &shape);
+        let bound = fleet.admission_bound(&query.admission_request(&matched), query.within);
+        // The room of the hosts, by the datastores on which they can create the disk.
+        let mut groups: BTreeMap<Vec<u32>, u64> = BTreeMap::new();
+        let mut stores = Vec::new();
+        for leaf in dense.leaves_in(&bound) {
+            let (row, policy) = (&dense.rows[leaf], dense.policy(leaf)?);
+            if query.within.is_some_and(|id| id != policy.id)
+                || !self.meets_pins(leaf, query.demand, std::iter::empty())
+                || scorer.key(leaf) == REFUSED
+                || !scorer.is_demanded(leaf)
+            {
+                continue;
+            }
+            if policy.admission != Admission::Off {
+                return None;
+            }
+            let charge = shape.charge(row.overhead);
+            let fit = |limit: u64, used: u64, each| (limit - used.min(limit)).checked_div(each);
+            let cpu = fit(row.limit.cpu.0, row.charged.cpu.0, charge.cpu.0);
+            let memory = fit(row.limit.memory.0, row.charged.memory.0, charge.memory.0);
+            let room = cpu.into_iter().chain(memory).min()?;
+            stores.clear();
+            if let Some(cold) = dense.cold[leaf].as_ref().filter(|_| size.is_some()) {
+                let mask = |store: u32| shape.on_host(cold, store, scorer.store(store as usize).0);
+                stores.extend(cold.stores.iter().filter(|store| mask(**store) & TAKES_DISK != 0));
+            }
+            match groups.get_mut(&stores) {
+                Some(sum) => *sum = sum.saturating_add(room),
+                None => drop(groups.insert(stores.clone(), room)),
+            }
+        }
+        let Some(size) = size else { return Some(groups.into_values().sum()) };
+        let space = |store: &u32| dense.stores[*store as usize].free().0 / size.0;
+        // For each datastore, the number of groups that use it and their total room.
+        let mut users: BTreeMap<u32, (u32, u64)> = BTreeMap::new();
+        for (store, room) in
+            groups.iter().flat_map(|(all, room)| all.iter().zip(std::iter::repeat(room)))
+        {
+            let (count, sum) = users.entry(*store).or_default();
+            (*count, *sum) = (*count + 1, sum.saturating_add(*room));
+        }
+        let room_of = |(stores, room): (&Vec<u32>, &u64)| {
+            if stores.iter().any(|store| space(store) >= users[store].1) {
+                return Some(*room);
+            }
+            let is_alone = stores.iter().all(|store| users[store].0 == 1);
+            is_alone.then(|| stores.iter().map(space).fold(0, u64::saturating_add).min(*room))
+        };
+        groups.iter().map(room_of).try_fold(0_u64, |sum, room| Some(sum.saturating_add(room?)))
+    }
+}
