@@ -3,6 +3,7 @@ import contextlib
 import dataclasses
 import json
 import os
+import statistics
 import subprocess
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -74,6 +75,14 @@ def wait_until_idle() -> None:
         return idle_seconds() - before > (os.cpu_count() or 1) - 0.5
 
     wait_until("an idle machine; stop other work first", is_idle)
+
+
+def medians(setup: Setup, measure: Callable[[], Figures]) -> Figures:
+    rounds = []
+    for _ in range(setup.rounds):
+        wait_until_idle()
+        rounds.append(measure())
+    return {key: statistics.median(figures[key] for figures in rounds if key in figures) for key in rounds[0]}
 
 
 def ip(*lines: str) -> None:

@@ -9,25 +9,15 @@ import signal
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from statistics import median
 
 import ceiling
 import commands
 import endpoints
-import nomad
-from harness import Figures, Setup, daemon, run, table, wait_until_idle
+from fleet import fleet, placement
+from harness import Figures, Setup, daemon, medians, run, table
 from migration import migration
-
-
-def medians(setup: Setup, measure: Callable[[], Figures]) -> Figures:
-    rounds = []
-    for _ in range(setup.rounds):
-        wait_until_idle()
-        rounds.append(measure())
-    return {key: median(figures[key] for figures in rounds) for key in rounds[0]}
 
 
 def docker(setup: Setup) -> None:
@@ -81,20 +71,6 @@ def disks(setup: Setup) -> None:
           ([title, *(figures[title, column] for column in columns)] for title in ceiling.DISK_OPTIONS))
 
 
-def placement(setup: Setup) -> None:
-    rate = "placements_per_second"
-    peer = median(nomad.placements_per_second(setup.work, 1000, 100) for _ in range(setup.rounds))
-    rates = {"Nomad: allocations placed": peer}
-    for clients in 64, 1000:
-        options = ["--hosts=1000", "--vms=10000", f"--in-flight={clients}", f"--directory={setup.work}"]
-        figures = medians(setup, partial(setup.bench, "place", *options))
-        rates[f"berth, {clients} clients: container VMs created"] = figures["placed", rate]
-        rates[f"berth, {clients} clients: container VMs brought to running"] = figures["running", rate]
-        rates[f"berth, {clients} clients: reservations"] = figures[f"single-{clients}", rate]
-    table("Placement compared with Nomad", ["Work", "Per second", "Ratio to Nomad"],
-          ((title, value, value / peer) for title, value in rates.items()))
-
-
 def decisions(setup: Setup) -> None:
     names = ["cpu_us_per_decision", "decide_us", "apply_us", "sync_us", "bytes_per_vm"]
     sizes = {hosts: medians(setup, partial(setup.bench, "plan", "--only=churn", "--hosts", hosts))
@@ -119,7 +95,8 @@ def packing(setup: Setup) -> None:
                       "Hosts saved / moves: 1 %", "2 %", "5 %", "10 %"], rows)
 
 
-PARTS = {part.__name__: part for part in (docker, network, migration, storage, disks, placement, decisions, packing)}
+PARTS = {part.__name__: part
+         for part in (docker, network, migration, storage, disks, placement, fleet, decisions, packing)}
 
 
 def main() -> None:
