@@ -5,6 +5,7 @@
 //! - the networks of its container VMs, with their members
 //! - the published ports that its cluster serves
 //! - the switches of its own cluster, and of all clusters that serve a port together with it
+//! - the switch at the other end of each of its migrations
 //! - while it has a container VM on a network, the addresses that guests may not reach: those of
 //!   these switches' hosts one by one, and the rest of the cell's as ranges
 //!
@@ -46,6 +47,8 @@ pub struct SentDirectory {
     /// The ports that all clusters serve, and the other ports of the host's cluster.
     ports: [OrdMap<HostPort, Arc<PublishedPorts>>; 2],
     peers: BTreeMap<ClusterId, Switches>,
+    /// The other hosts of the host's migrations. The two switches forward the VM's frames.
+    partners: BTreeMap<HostId, SwitchAddress>,
     /// The addresses that are sent even for hosts outside `peers`.
     others: OrdMap<HostId, Arc<HostAddresses>>,
     /// The ranges of host addresses, if the host needs and accepts them.
@@ -105,6 +108,13 @@ impl SentDirectory {
             (true, true) => (index.ipv6.clone(), Some(index.ranges.clone())),
             (true, false) => (fleet.all_host_addresses().clone(), None),
         };
+        let partners = fleet.migrations().filter_map(|it| {
+            let other = [(it.from, it.to), (it.to, it.from)]
+                .into_iter()
+                .find(|(own, _)| *own == host.id)?
+                .1;
+            Some((other, fleet.switch_of(Some(other))?.1))
+        });
         let served = |key| index.served.get(&key).map(|it| it.ports.clone()).unwrap_or_default();
         SentDirectory {
             cluster: Some(host.cluster),
@@ -112,6 +122,7 @@ impl SentDirectory {
             networks,
             ports: [None, Some(host.cluster)].map(served),
             peers: peers.collect(),
+            partners: partners.collect(),
             others,
             ranges,
         }
@@ -204,9 +215,11 @@ fn ports(before: &SentDirectory, now: &SentDirectory) -> Vec<(HostPort, Option<P
 
 fn hosts(before: &SentDirectory, now: &SentDirectory) -> Vec<(HostId, Option<SwitchAddress>)> {
     let switch = |sent: &SentDirectory, host: &HostId| {
-        sent.peers.values().find_map(|switches| Some(switches.get(host)?.0))
+        let peer = sent.peers.values().find_map(|switches| Some(switches.get(host)?.0));
+        peer.or_else(|| sent.partners.get(host).copied())
     };
-    let changed = changed_peers(&before.peers, &now.peers);
+    let mut changed = changed_peers(&before.peers, &now.peers);
+    changed.extend(before.partners.keys().chain(now.partners.keys()));
     let updates = changed.into_iter().map(|host| (host, switch(now, &host)));
     updates.filter(|(host, new)| switch(before, host) != *new).collect()
 }

@@ -98,7 +98,7 @@ impl Fleet {
 
     /// Returns the cluster and switch address of `host`, or `None` if `host` is `None` or has no
     /// switch.
-    fn switch_of(&self, host: Option<HostId>) -> Option<(ClusterId, SwitchAddress)> {
+    pub(crate) fn switch_of(&self, host: Option<HostId>) -> Option<(ClusterId, SwitchAddress)> {
         self.indexes.switches.get(&host?).copied()
     }
 }

@@ -126,3 +126,26 @@ fn same_hosts_serve_port_throughout_cross_cluster_migration() {
     switches.cell.moved(1, 3);
     assert_eq!(switches.update(), [(1, 3), (2, 3), (3, 3)]);
 }
+
+#[test]
+fn hosts_of_a_migration_between_clusters_know_each_other_while_it_lasts() {
+    let mut cell = cell_of(&HOSTS, Storage::Shared);
+    cell.create_network(new_network(1)).unwrap();
+    cell.create_spec(1, 100, attached(vec![nic(1)], Vec::new()));
+    cell.run(1, 1);
+    let mut switches: [(Option<SentDirectory>, Directory); 2] = Default::default();
+    let mut known = |cell: &Cell| {
+        let known =
+            [(1, 3), (3, 1)].into_iter().zip(&mut switches).map(|((own, other), switch)| {
+                let update = directory_for(&cell.fleet, host_id(own), &mut switch.0);
+                update.into_iter().for_each(|update| switch.1.update(update));
+                switch.1.hosts.contains_key(&host_id(other))
+            });
+        known.collect::<Vec<_>>()
+    };
+    assert_eq!(known(&cell), [false, false]);
+    cell.apply_as_system(migrate(&[(1, 3)], Manner::Live)).unwrap();
+    assert_eq!(known(&cell), [true, true]);
+    cell.moved(1, 3);
+    assert_eq!(known(&cell), [false, false]);
+}
