@@ -308,7 +308,7 @@ fn dry_run_returns_placements_without_reserving() {
 
 #[test]
 fn refusals_of_a_dry_run_count_earlier_items_without_applying_them_again() {
-    // Each pair has an item that fits, and one that just fails to fit after all earlier items.
+    // The first item of each pair fits. The second just fails to fit after all earlier items.
     let visits = |pairs: u64| {
         let mut world = World::new(1, 1);
         let mut dry = world.new_request(2 * pairs as usize, small());
