@@ -24,7 +24,8 @@ def placement(setup: Setup) -> None:
     questions = {"capacity_ms": "`capacity`", "lose_host_ms": "`what-if lose`", "lose_cluster_ms": "`what-if lose-cluster`",
                  "distinct_batch_ms": "A batch of 4,096 different sizes"}
     table("An operator's questions", ["Question", "1,000 hosts, ms", "10,000 hosts, ms"],
-          ([title, cells[1000, 10]["question", name], cells[10_000, 100]["question", name]] for name, title in questions.items()))
+          ([title, cells[1000, 10]["question", name], cells[10_000, 100]["question", name]]
+           for name, title in questions.items()))
 
 
 def fleet(setup: Setup) -> None:
