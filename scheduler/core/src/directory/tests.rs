@@ -1,3 +1,5 @@
+//! Tests of the directory that each host receives.
+
 use super::*;
 use crate::fleet::testing::*;
 use berth_model::network::Directory;
