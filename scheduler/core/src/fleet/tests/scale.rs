@@ -114,7 +114,12 @@ impl Large {
 
     /// Creates and starts a container VM on the network, as the APIs do. Returns its host.
     fn run(&mut self, n: u8, has_port: bool) -> HostId {
+        self.run_on(None, n, has_port)
+    }
+
+    fn run_on(&mut self, host: Option<HostId>, n: u8, has_port: bool) -> HostId {
         let mut spec = attached(vec![nic(1)], Vec::from_iter(has_port.then(|| port(0, 0))));
+        spec.demand.host = host;
         spec.labels = labels("app=web");
         self.apply(TENANT, new_container(n, spec));
         self.plan();
@@ -150,9 +155,12 @@ fn bytes_for(fleet: &Fleet, host: HostId, sent: &mut (Option<SentDirectory>, Sen
 fn creating_and_starting_a_vm_reads_the_same_number_of_records() {
     for layout in [Layout::Listed, Layout::Unlisted, Layout::OneCluster] {
         assert_constant(layout, |mut cell| {
-            // The first request builds the placement index.
-            cell.run(1, true);
-            count_visits(|| cell.run(2, true)).1
+            // Hosts are tried in order, so an occupied first rack is the worst case in both cells.
+            let first = if layout == Layout::Listed { 3 * CLUSTER_HOSTS } else { 0 };
+            cell.run_on(Some(large_host_id(first)), 1, true);
+            // The first unpinned request builds the placement index.
+            cell.run(2, true);
+            count_visits(|| cell.run(3, true)).1
         });
     }
 }
