@@ -114,13 +114,13 @@ impl Large {
 
     /// Creates and starts a container VM on the network, as the APIs do. Returns its host.
     fn run(&mut self, n: u8, has_port: bool) -> HostId {
-        self.run_on(None, n, has_port)
+        self.run_as("app=web", None, n, has_port)
     }
 
-    fn run_on(&mut self, host: Option<HostId>, n: u8, has_port: bool) -> HostId {
+    fn run_as(&mut self, label: &str, host: Option<HostId>, n: u8, has_port: bool) -> HostId {
         let mut spec = attached(vec![nic(1)], Vec::from_iter(has_port.then(|| port(0, 0))));
         spec.demand.host = host;
-        spec.labels = labels("app=web");
+        spec.labels = labels(label);
         self.apply(TENANT, new_container(n, spec));
         self.plan();
         let vm = self.fleet.container(vm_id(n)).unwrap();
@@ -155,11 +155,11 @@ fn bytes_for(fleet: &Fleet, host: HostId, sent: &mut (Option<SentDirectory>, Sen
 fn creating_and_starting_a_vm_reads_the_same_number_of_records() {
     for layout in [Layout::Listed, Layout::Unlisted, Layout::OneCluster] {
         assert_constant(layout, |mut cell| {
-            // Hosts are tried in order, so an occupied first rack is the worst case in both cells.
-            let first = if layout == Layout::Listed { 3 * CLUSTER_HOSTS } else { 0 };
-            cell.run_on(Some(large_host_id(first)), 1, true);
-            // The first unpinned request builds the placement index.
-            cell.run(2, true);
+            // The first request builds the placement index.
+            cell.run_as("app=other", None, 1, true);
+            // A start also reads the occupied racks that precede the first free one. The rules'
+            // other VM is pinned, so that both cells have the same number of them.
+            cell.run_as("app=web", Some(large_host_id(4 * CLUSTER_HOSTS - 1)), 2, true);
             count_visits(|| cell.run(3, true)).1
         });
     }
