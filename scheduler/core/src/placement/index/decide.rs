@@ -118,7 +118,7 @@ impl PlacementIndex {
             let (dense, shape) = (&self.dense, RequestShape::of(query, &matched, true));
             let mut leaves = dense.leaves_in(&bound);
             leaves.retain(|leaf| self.meets_pins(*leaf, demand, volumes.iter().copied()));
-            return Scorer::new(fleet, dense, &shape).best_datastore(leaves);
+            return Scorer::new(fleet, dense, &shape).best_datastore(leaves, demand.host.is_some());
         }
         let class = self.classes.of(query, &matched, true);
         let class = self.classes.get_mut(class);

@@ -7,9 +7,10 @@ use super::shape::{RequestShape, TAKES_DISK};
 use super::stores;
 use super::tree::{REFUSED, SearchFilter};
 use crate::fleet::Fleet;
-use crate::placement::score::worse;
+use crate::placement::score::{DatastoreScore, worse};
 use berth_model::DatastoreId;
 use std::cell::OnceCell;
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 /// Scores hosts for one request shape.
@@ -66,8 +67,9 @@ impl<'a> Scorer<'a> {
         (best.0 != REFUSED).then_some(best)
     }
 
-    /// Returns the best datastore for a new delta disk, counting only these hosts.
-    pub fn best_datastore(&self, leaves: Vec<usize>) -> Option<DatastoreId> {
+    /// Returns the best datastore for a new delta disk, counting only these hosts. A VM that is
+    /// pinned to a host cannot restart elsewhere, so a shared datastore has no advantage for it.
+    pub fn best_datastore(&self, leaves: Vec<usize>, is_pinned: bool) -> Option<DatastoreId> {
         let Scorer { dense, shape, .. } = *self;
         let mut counts: BTreeMap<usize, (u32, u32)> = BTreeMap::new();
         for leaf in leaves.into_iter().filter(|it| self.key(*it) != REFUSED) {
@@ -83,7 +85,9 @@ impl<'a> Scorer<'a> {
             }
         }
         let score = |(store, count)| stores::score(shape, dense, store, count, self.store(store).1);
-        let best = counts.into_iter().map(score).min_by_key(|it| (it.key(), it.datastore));
+        let rank = |it| if is_pinned { DatastoreScore { hosts: Reverse(1), ..it } } else { it };
+        let best =
+            counts.into_iter().map(score).map(rank).min_by_key(|it| (it.key(), it.datastore));
         best.map(|score| score.datastore)
     }
 }
