@@ -166,7 +166,7 @@ impl Connection<'_> {
     ) -> Result<(), ControlError> {
         let (datapath, tag) = (self.datapath, VmTag::of(vm.container));
         let migrations = &datapath.migrations;
-        // The VM may be returning while this switch still stands in for it.
+        // The VM may be returning while this switch still forwards its frames.
         migrations.table().departures.retain(|_, departure| !conflicts(&departure.vm, &vm));
         migrations.table().arrivals.insert(tag, Arrival::new(socket_id.to_owned(), vm, from));
         let steps = async {

@@ -1,4 +1,4 @@
-//! The source's side of a migration: it mirrors the VM's frames, and then stands in for the VM.
+//! The source's side of a migration: it mirrors the VM's frames, and then forwards them.
 //!
 //! A VM that has left keeps its NIC socket in the fabric. Frames for it go to the target, and
 //! frames that the target relays are handled as if the VM had sent them here.
