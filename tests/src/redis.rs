@@ -16,9 +16,13 @@ const SCRIPT: &str = "exec 3<&0; cat <&3 & \
                       exec redis-server --protected-mode no --dir /data --logfile /dev/null \
                       --save '' --appendonly yes --appendfsync always";
 
-/// Creates the Redis container with `port` published, stdin open and further `options` of `docker
-/// create`. Returns its id.
-pub fn create(cell: &Cell, name: &str, port: u16, options: &[&str]) -> String {
+/// Creates the Redis container with `port` published and stdin open. Returns its id.
+pub fn create(cell: &Cell, name: &str, port: u16) -> String {
+    create_with(cell, name, port, &[])
+}
+
+/// Like [`create`], with further `options` for `docker create`.
+pub fn create_with(cell: &Cell, name: &str, port: u16, options: &[&str]) -> String {
     let docker = cell.docker(1);
     docker.ok(&["load", "-i", Cell::image_archive("redis").to_str().expect("a text path")]);
     docker.ok(&["volume", "create", name]);

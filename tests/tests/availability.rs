@@ -54,7 +54,7 @@ fn vm_of_failed_host_restarts_elsewhere_and_never_runs_twice() {
     }
     let _claims = Claims::begin();
     let mut cell = Cell::up_with("ha", PORT_BASE, &["--replicas", "1", "--ports-at-hosts"]);
-    let id = redis::create(&cell, "db", PORT, &[]);
+    let id = redis::create(&cell, "db", PORT);
     cell.docker(1).ok(&["start", "db"]);
     cell.kill_up();
     let hosts = Host::all(&cell);

@@ -55,7 +55,7 @@ fn live_migration_preserves_connections_requests_and_output() {
     }
     let _claims = Claims::begin();
     let cell = Cell::up_with("mg", PORT_BASE, &["--ports-at-hosts"]);
-    redis::create(&cell, "db", PORT, &["-p", &format!("{PORT}:{}/udp", datagrams::ECHO_PORT)]);
+    redis::create_with(&cell, "db", PORT, &["-p", &format!("{PORT}:{}/udp", datagrams::ECHO_PORT)]);
     let leader = cell.leader();
     let replicas = (leader % 3 + 1, leader);
     let (docker, hosts) = (cell.docker(replicas.0), Host::all(&cell));
