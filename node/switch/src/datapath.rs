@@ -227,12 +227,6 @@ impl Datapath {
         self.dispatch(&self.fabric(), None, accepted);
     }
 
-    /// Returns whether the gateway handles this VM's connections in user space. See
-    /// [`Driver::is_in_user_space`].
-    pub fn is_in_user_space(&self, socket_id: &str) -> bool {
-        self.driver_of(socket_id).is_some_and(|driver| driver.is_in_user_space())
-    }
-
     pub fn counts(&self) -> Counts {
         let [frames, mut dropped] = self.counters.read();
         for (reason, count) in self.drivers().flat_map(|driver| driver.dropped()) {

@@ -34,12 +34,6 @@ pub trait Driver: Send + Sync {
         None
     }
 
-    /// Whether the gateway must handle the TCP connections of this driver's VMs in user space
-    /// instead of with the kernel's TCP stack.
-    fn is_in_user_space(&self) -> bool {
-        false
-    }
-
     /// Whether this driver serves the VM with this NIC socket id.
     fn serves(&self, socket_id: &str) -> bool;
 

@@ -288,11 +288,6 @@ impl Switch {
             own_ports: options.own_ports.clone(),
         };
         let gateway = Gateway::new(Arc::clone(&datapath), DnsServer::new(), publishing);
-        if kernel_error.is_none()
-            && let Err(error) = gateway.use_kernel_tcp().await
-        {
-            tracing::info!(%error, "the gateway uses its user-space TCP stack");
-        }
         datapath.set_gateway(&gateway);
         let own = tunnel.as_ref().map(|tunnel| tunnel.own());
         let vxlan = options.vxlan.filter(|_| kernel_error.is_none());

@@ -57,17 +57,7 @@ pub struct FlowAllowance {
     pub to_guest: usize,
     _buffers: BudgetPermit,
     /// File descriptor permits from the VM's share and from the switch's total.
-    files: [BudgetPermit; 2],
-}
-
-impl FlowAllowance {
-    /// Takes one more file descriptor for this flow from the budget. Returns `None` if none is
-    /// left.
-    pub fn add_file(&mut self) -> Option<()> {
-        let more = [take(self.files[0].semaphore(), 1)?, take(self.files[1].semaphore(), 1)?];
-        self.files.iter_mut().zip(more).for_each(|(held, more)| held.merge(more));
-        Some(())
-    }
+    _files: [BudgetPermit; 2],
 }
 
 impl Budget {
@@ -117,7 +107,7 @@ impl Account {
         };
         let buffers = take(&self.buffers, FLOW_OVERHEAD + from_guest + to_guest)?;
         let files = [take(&self.files, 1)?, take(&self.total_files, 1)?];
-        Some(FlowAllowance { from_guest, to_guest, _buffers: buffers, files })
+        Some(FlowAllowance { from_guest, to_guest, _buffers: buffers, _files: files })
     }
 
     /// Reserves `length` bytes of the VM's budget for a queued packet.

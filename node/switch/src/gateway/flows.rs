@@ -9,7 +9,6 @@
 
 use super::budget::{Account, Budget, BudgetOwner, BudgetPermit, FlowAllowance};
 use super::fragments;
-use super::kernel_tcp::KernelStack;
 use super::packets::{Flow, FlowProtocol};
 use crate::datapath::Datapath;
 use crate::fabric::{Fabric, FrameRoute};
@@ -18,7 +17,7 @@ use berth_model::network::SwitchAddress;
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -35,7 +34,6 @@ type FlowEnds = (SocketAddr, SocketAddr);
 pub struct Flows {
     datapath: Arc<Datapath>,
     budget: Budget,
-    pub kernel: OnceLock<Arc<KernelStack>>,
     open: Mutex<BTreeMap<FlowOwner, GuestFlows>>,
 }
 
@@ -69,24 +67,11 @@ pub struct FlowHandle {
 
 impl Flows {
     pub fn new(datapath: Arc<Datapath>) -> Arc<Flows> {
-        Arc::new(Flows {
-            datapath,
-            budget: Budget::new(),
-            kernel: OnceLock::new(),
-            open: Mutex::default(),
-        })
+        Arc::new(Flows { datapath, budget: Budget::new(), open: Mutex::default() })
     }
 
     pub fn datapath(&self) -> &Arc<Datapath> {
         &self.datapath
-    }
-
-    /// Returns the kernel TCP stack for terminating this flow. Returns `None` if that stack is not
-    /// set up, or if the guest is local and uses the user-space network driver (`switch`).
-    pub fn kernel_stack(&self, flow: &Flow) -> Option<Arc<KernelStack>> {
-        let route = self.datapath.fabric().route_to(flow.network, flow.guest_ipv4());
-        let in_user_space = matches!(route, Some((FrameRoute::NicSocket { socket_id: word, .. }, _)) if self.datapath.is_in_user_space(&word));
-        self.kernel.get().filter(|_| !in_user_space).cloned()
     }
 
     /// Passes a guest's packet to the handler of its flow. Returns `false` if the flow is not open.

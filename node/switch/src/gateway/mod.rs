@@ -19,7 +19,6 @@ mod flow_notices;
 mod flows;
 mod fragments;
 mod host_addresses;
-mod kernel_tcp;
 mod packets;
 mod pktinfo;
 mod published;
@@ -117,13 +116,6 @@ impl Gateway {
         let published = Published::new(Arc::clone(&flows), publishing);
         let (fragments, return_paths) = (Fragments::default(), ReturnPaths::default());
         Arc::new(Gateway { flows, fragments, dns, return_paths, published, view, loopback })
-    }
-
-    /// Lets the host's kernel terminate new TCP connections; see [`kernel_tcp`].
-    pub async fn use_kernel_tcp(&self) -> std::io::Result<()> {
-        let stack = kernel_tcp::KernelStack::open(self.flows.datapath()).await?;
-        self.flows.kernel.get_or_init(|| stack);
-        Ok(())
     }
 
     /// Applies a new network state: updates the listeners of published ports, closes the flows of

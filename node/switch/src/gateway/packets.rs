@@ -129,10 +129,6 @@ pub fn is_syn(packet: &[u8]) -> bool {
     header.is_some_and(|header| header.syn() && !header.ack())
 }
 
-pub fn is_reset(packet: &[u8]) -> bool {
-    content(packet).is_some_and(|tcp| TcpPacket::new_checked(tcp).is_ok_and(|tcp| tcp.rst()))
-}
-
 /// Returns the payload of an IP packet.
 pub fn content(packet: &[u8]) -> Option<&[u8]> {
     Some(parse(packet)?.content)

@@ -13,7 +13,6 @@
 
 use super::budget::FlowAllowance;
 use super::flows::FlowHandle;
-use super::kernel_tcp::KernelSocket;
 use super::packets::Flow;
 use super::{DnsQueries, RemoteEnd, published};
 use crate::datapath::Datapath;
@@ -45,11 +44,11 @@ const PIPE_CAPACITY: usize = 16 << 10;
 /// one burst.
 const WINDOW_MAX: usize = 256 << 10;
 /// Timeout for a guest to complete a handshake.
-pub const GUEST_TIMEOUT: Duration = Duration::from_secs(30);
+const GUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval between TCP keepalive probes to a guest. The probes also query the guest's window, and
 /// keep a remote guest's host routing the replies to this gateway: that route expires after an idle
 /// minute.
-pub const KEEP_ALIVE: Duration = Duration::from_secs(15);
+const KEEP_ALIVE: Duration = Duration::from_secs(15);
 /// TCP keepalive settings for the remote end: idle time, probe interval and probe count. The
 /// guest's own probes cannot detect a dead peer, because the gateway answers them.
 const REMOTE_KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
@@ -110,18 +109,11 @@ pub async fn serve(handle: FlowHandle, remote: RemoteEnd) {
     }
 }
 
-/// Relays between the guest and the host socket `stream`, using the kernel's TCP stack if possible.
-pub async fn relay_to_host_socket(
-    mut flow: FlowHandle,
-    initiator: Initiator,
-    mut stream: TcpStream,
-) {
+/// Relays between the guest and the host socket `stream`.
+pub async fn relay_to_host_socket(flow: FlowHandle, initiator: Initiator, mut stream: TcpStream) {
     // An error here means that the peer is gone, which the next read reports too.
     let _gone = stream.set_nodelay(true);
     let _gone = enable_keepalive(&stream);
-    if let Some(socket) = KernelSocket::open(&mut flow) {
-        return socket.relay(flow, initiator, stream).await;
-    }
     let mut connection = match initiator {
         Initiator::Guest => Connection::accept(flow),
         Initiator::Remote => Connection::connect(flow),

@@ -22,7 +22,6 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc::{self, UnboundedReceiver};
 use tokio::time::{sleep, timeout};
 
-mod kernel;
 mod migration;
 mod ports;
 mod verdicts;
@@ -254,7 +253,6 @@ async fn server() -> (TcpListener, SocketAddrV4) {
 async fn connected() -> (Guest, TcpStream) {
     let (listener, address) = server().await;
     let mut guest = Guest::with_own_gateway();
-    kernel::choose_stack(&guest.device.gateway).await;
     guest.connect(address);
     guest.until(|socket| socket.may_send().then_some(())).await;
     let (peer, _) = listener.accept().await.unwrap();

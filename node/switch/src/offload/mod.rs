@@ -14,9 +14,7 @@ mod segment;
 
 pub use coalesce::Coalesced;
 pub use large_mss::raise_mss;
-pub use segment::{
-    fill_tcp_checksum, fit, is_tcp_for_gateway, segment, segment_tcp, without_vnet_header,
-};
+pub use segment::{fit, is_tcp_for_gateway, segment};
 
 /// The length of a `virtio_net_hdr`, whose fields are little-endian.
 const VNET_HEADER: usize = 10;

@@ -50,18 +50,6 @@ pub fn is_tcp_for_gateway(frame: &[u8]) -> bool {
     frame.starts_with(&GATEWAY_MAC) && Layout::of(frame, None).is_some_and(|it| it.ip == 14)
 }
 
-/// Strips the `virtio_net_hdr`. Returns the frame, and the segment size if the header requests
-/// segmentation.
-pub fn without_vnet_header(read: &[u8]) -> Option<(&[u8], Option<usize>)> {
-    let (header, frame) = read.split_first_chunk::<VNET_HEADER>()?;
-    Some((frame, (header[1] != GSO_NONE).then(|| be16(header, 4).swap_bytes().into())))
-}
-
-/// Splits a TCP frame into segments with at most `size` bytes of payload.
-pub fn segment_tcp(frame: &[u8], size: usize, emit: impl FnMut(Vec<u8>)) -> Result<(), DropReason> {
-    split(frame, Layout::of(frame, None).ok_or(DropReason::Malformed)?, size, emit)
-}
-
 /// Splits a TCP frame that exceeds `mtu`. Any other frame is emitted unchanged, or rejected if it
 /// is longer than [`FRAME_MAX`].
 pub fn fit(frame: &[u8], mtu: u16, mut emit: impl FnMut(Vec<u8>)) -> Result<(), DropReason> {
@@ -73,14 +61,6 @@ pub fn fit(frame: &[u8], mtu: u16, mut emit: impl FnMut(Vec<u8>)) -> Result<(), 
             emit(frame.to_vec());
             Ok(())
         }
-    }
-}
-
-/// Computes the checksum of an unpadded TCP frame.
-pub fn fill_tcp_checksum(frame: &mut [u8]) {
-    if let Some(layout) = Layout::of(frame, None) {
-        set16(frame, layout.tcp + CHECKSUM, layout.pseudo_header_sum(frame));
-        complete_checksum(frame, layout.tcp, CHECKSUM);
     }
 }
 

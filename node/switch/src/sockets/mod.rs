@@ -128,10 +128,6 @@ impl Driver for SocketDriver {
         }
     }
 
-    fn is_in_user_space(&self) -> bool {
-        true
-    }
-
     fn serves(&self, socket_id: &str) -> bool {
         self.sockets().contains_key(socket_id)
     }
