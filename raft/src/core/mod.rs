@@ -155,6 +155,10 @@ struct SinceSnapshot {
     entries: u64,
     bytes: u64,
     commands: u64,
+    /// Ticks since the last check for the end of a burst, and `bytes` at that check.
+    ticks: u32,
+    checked_bytes: u64,
+    is_burst_over: bool,
 }
 
 /// Counters and flags that the Raft loop keeps between iterations.
@@ -409,6 +413,7 @@ impl<M: StateMachine> Core<M> {
         }
         self.node.tick();
         self.refresh_members();
+        self.snapshot_after_burst();
     }
 
     /// Publishes the changes of this Raft loop iteration to the state machine, the metrics and the

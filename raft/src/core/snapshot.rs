@@ -20,14 +20,38 @@ const SNAPSHOT_AFTER_COMMANDS: u64 = 1 << 16;
 /// divided by this value. `SNAPSHOT_BYTES_PER_COMMAND` does the same for the number of commands.
 const SNAPSHOT_BYTES_PER_LOG_BYTE: u64 = 3;
 const SNAPSHOT_BYTES_PER_COMMAND: u64 = 512;
+/// A snapshot also follows a burst of at least this many bytes, so that a restart does not replay it.
+/// The burst is over once `BURST_TICKS` add less than one part in `BURST_TAIL` to it.
+const BURST_BYTES: u64 = 2 << 20;
+const BURST_TICKS: u32 = 40;
+const BURST_TAIL: u64 = 64;
+
+impl SinceSnapshot {
+    fn tick(&mut self) {
+        self.ticks = (self.ticks + 1) % BURST_TICKS;
+        if self.ticks == 0 {
+            let added = self.bytes - std::mem::replace(&mut self.checked_bytes, self.bytes);
+            self.is_burst_over = self.bytes >= BURST_BYTES && added < self.bytes / BURST_TAIL;
+        }
+    }
+}
 
 impl<M: StateMachine> Core<M> {
+    /// Call it on each tick.
+    pub(super) fn snapshot_after_burst(&mut self) {
+        self.progress.since_snapshot.tick();
+        if self.progress.since_snapshot.is_burst_over {
+            self.maybe_snapshot();
+        }
+    }
+
     /// Starts a snapshot if one is due. The state is copied in the loop, then encoded and written
     /// on a background thread.
     pub(super) fn maybe_snapshot(&mut self) {
         let progress = &self.progress;
         let (since, own) = (progress.since_snapshot, progress.snapshot_bytes);
         let due = since.entries >= self.options.snapshot_every
+            || since.is_burst_over
             || since.bytes >= SNAPSHOT_AFTER_BYTES.max(own / SNAPSHOT_BYTES_PER_LOG_BYTE)
             || since.commands >= SNAPSHOT_AFTER_COMMANDS.max(own / SNAPSHOT_BYTES_PER_COMMAND);
         if !due || progress.snapshot_task.is_some() || !self.members.is_confirmed() {
@@ -216,5 +240,27 @@ impl<M: StateMachine> Core<M> {
             self.metrics.snapshots_failed.inc();
             self.node.report_snapshot(to, SnapshotStatus::Failure);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the first period of `BURST_TICKS` after which a burst is over.
+    fn end_of_burst(bytes_per_period: impl IntoIterator<Item = u64>) -> Option<usize> {
+        let mut since = SinceSnapshot::default();
+        bytes_per_period.into_iter().position(|bytes| {
+            since.bytes += bytes;
+            (0..BURST_TICKS).for_each(|_| since.tick());
+            since.is_burst_over
+        })
+    }
+
+    #[test]
+    fn burst_ends_only_if_it_was_large_and_has_slowed_down() {
+        assert_eq!(end_of_burst([BURST_BYTES, BURST_BYTES, BURST_BYTES / 8, 1000, 0]), Some(3));
+        assert_eq!(end_of_burst([BURST_BYTES - 1, 0, 0, 0]), None);
+        assert_eq!(end_of_burst([BURST_BYTES; 60]), None);
     }
 }

@@ -94,6 +94,23 @@ async fn lagging_follower_receives_snapshot_and_restarts_from_snapshot() {
     assert!(snapshot_count() <= 2, "older snapshots are removed");
 }
 
+#[tokio::test]
+async fn snapshot_follows_burst_of_writes() {
+    let mut group = Group::started(1, |_| {}).await;
+    let leader = group.leader().await;
+    for _ in 0..3 {
+        group.propose(leader, &"x".repeat(800 << 10)).await;
+    }
+    let snapshots = group.directory.path().join(format!("replica-{leader}/snapshots"));
+    let snapshot_exists = async {
+        while std::fs::read_dir(&snapshots).unwrap().next().is_none() {
+            // A new file has no notification.
+            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(WAIT_TIMEOUT, snapshot_exists).await.expect("a snapshot is taken");
+}
+
 /// The log retains 2,000 entries before a snapshot for lagging followers. Without a limit in bytes,
 /// those entries could take hundreds of megabytes under load.
 #[tokio::test]
