@@ -1,7 +1,7 @@
 //! Assembles a scheduler: Raft replica, state machine, planners, dispatcher and node listener.
 
 use super::clock::millis;
-use super::dispatcher::{Dispatcher, StopDispatcher};
+use super::dispatcher::{Dispatcher, SessionThreads, StopDispatcher};
 use super::handle::{Scheduler, SchedulerParts};
 use super::listener::{self, ListenerContext};
 use super::lookup_index::LookupIndex;
@@ -133,6 +133,7 @@ pub async fn start(
     moving.spawn(mover.run());
     arbiters.push(moving);
 
+    let sessions: Vec<Arbiter> = (0..SESSION_ARBITERS).map(|_| Arbiter::new()).collect();
     let dispatching = Arbiter::new();
     let dispatcher = Dispatcher::new(
         id,
@@ -141,11 +142,11 @@ pub async fn start(
         metrics.clone(),
         options.silent_after,
         options.fence_commands,
+        SessionThreads::new(sessions.iter().map(Arbiter::handle).collect()),
     );
     let deferred_index = dispatcher.deferred_index.clone();
     let dispatcher = Dispatcher::start_in_arbiter(&dispatching.handle(), |_| dispatcher);
 
-    let sessions: Vec<Arbiter> = (0..SESSION_ARBITERS).map(|_| Arbiter::new()).collect();
     let context = NodeSessionContext {
         published: published.clone(),
         proposer: proposer.clone(),

@@ -35,8 +35,8 @@ pub(super) struct DetectionDriver {
     stale_watch_lists: BTreeSet<HostId>,
     /// Value of `Fleet::availability_changed` when the host failure detector last ran.
     changed: u64,
-    /// Whether a witness host has reported lease readings since the host failure detector last ran.
-    has_new_observations: bool,
+    /// Whether a poll of the detector is scheduled, in addition to the one at each tick.
+    is_poll_scheduled: bool,
     /// Duration of the detector's latest poll.
     poll_time: Duration,
 }
@@ -50,7 +50,7 @@ impl DetectionDriver {
             quiet: Vec::new(),
             stale_watch_lists: BTreeSet::new(),
             changed: 0,
-            has_new_observations: false,
+            is_poll_scheduled: false,
             poll_time: Duration::ZERO,
         }
     }
@@ -96,23 +96,27 @@ impl Dispatcher {
 
     pub(super) fn detect_on_change(&mut self, context: &mut Context<Self>) {
         if self.fleet().availability_changed() != self.detection.changed {
-            self.detect(context);
+            self.detect_after(Duration::ZERO, context);
+        }
+    }
+
+    /// Schedules one poll for all changes that arrive until then.
+    fn detect_after(&mut self, delay: Duration, context: &mut Context<Self>) {
+        if !std::mem::replace(&mut self.detection.is_poll_scheduled, true) {
+            // An overloaded leader suspects many hosts. Polling for them must not add to its load.
+            context.run_later(delay.max(self.detection.poll_time * 10), |actor, context| {
+                actor.detection.is_poll_scheduled = false;
+                actor.detect(context);
+            });
         }
     }
 
     fn detect(&mut self, context: &mut Context<Self>) {
         let fleet = self.fleet();
         let DetectionDriver {
-            detector,
-            ticker,
-            quiet,
-            stale_watch_lists,
-            changed,
-            has_new_observations,
-            poll_time,
-            ..
+            detector, ticker, quiet, stale_watch_lists, changed, poll_time, ..
         } = &mut self.detection;
-        (*changed, *has_new_observations) = (fleet.availability_changed(), false);
+        *changed = fleet.availability_changed();
         if !self.leadership.is_ours() {
             return;
         }
@@ -209,10 +213,6 @@ impl Handler<Posted<LeasesObserved>> for Dispatcher {
             sightings,
             self.detection.ticker.ms(),
         );
-        if !std::mem::replace(&mut self.detection.has_new_observations, true) {
-            // An overloaded leader suspects many hosts. Polling for them must not add to its load.
-            let delay = (TICK / 10).max(self.detection.poll_time * 10);
-            context.run_later(delay, Self::detect);
-        }
+        self.detect_after(TICK / 10, context);
     }
 }

@@ -2,15 +2,18 @@
 //! networks. It admits sessions while this replica is the leader and closes them all otherwise.
 //!
 //! Guarantees: each host has one session, the newest. A host that sends nothing for the full
-//! timeout is recorded as unresponsive. An election restarts the timeout for all hosts. A changed
-//! assignment reaches its session even if the session's mailbox was full.
+//! timeout is recorded as unresponsive. An election restarts the timeout for all hosts, and it
+//! runs slower while the sessions have a backlog. A changed assignment reaches its session even if
+//! the session's mailbox was full.
 //!
 //! Does not: send or receive bytes (sessions do), or react to an unresponsive host (see
 //! `detection_driver`).
 
+mod backlog;
 mod batching;
 mod detection_driver;
 
+pub(super) use backlog::SessionThreads;
 pub(super) use detection_driver::LeasesObserved;
 
 use super::clock::{self, millis};
@@ -60,6 +63,7 @@ pub(super) struct Dispatcher {
     /// Time of the last leadership change.
     leader_since: Instant,
     liveness: Liveness,
+    session_threads: SessionThreads,
     detection: DetectionDriver,
     sessions: BTreeMap<HostId, SessionEntry>,
     /// Number of the most recent session. Session numbers let the dispatcher ignore messages from a
@@ -143,6 +147,7 @@ impl Dispatcher {
         metrics: SchedulerMetrics,
         silent_after: Duration,
         fence_commands: FenceCommands,
+        session_threads: SessionThreads,
     ) -> Self {
         let ticks = silent_after.as_millis().div_ceil(TICK.as_millis());
         Self {
@@ -154,6 +159,7 @@ impl Dispatcher {
             leadership: Leadership::Other { leader: None },
             leader_since: clock::now(),
             liveness: Liveness::new(u64::try_from(ticks).unwrap_or(u64::MAX)),
+            session_threads,
             detection: DetectionDriver::new(fence_commands),
             sessions: BTreeMap::new(),
             last_session_number: 0,
@@ -304,8 +310,10 @@ impl Dispatcher {
 
     fn tick(&mut self, context: &mut Context<Self>) {
         if self.leadership.is_ours() {
-            for host in self.liveness.tick() {
-                self.propose_host_silent(host, context);
+            if self.session_threads.have_caught_up() {
+                for host in self.liveness.tick() {
+                    self.propose_host_silent(host, context);
+                }
             }
             self.propose_expiry(context);
         }
