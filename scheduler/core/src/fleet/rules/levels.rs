@@ -171,6 +171,18 @@ impl Levels {
         self.connected.range(first..=last).map(|(_, host)| *host)
     }
 
+    /// The other connected hosts of a cluster, in a ring of ids that starts after `host`.
+    pub fn connected_after(
+        &self,
+        cluster: ClusterId,
+        host: HostId,
+    ) -> impl Iterator<Item = HostId> {
+        let later =
+            self.connected.range((cluster, host)..).take_while(move |(of, _)| *of == cluster);
+        let earlier = self.connected_in(cluster).take_while(move |other| *other < host);
+        later.map(|(_, other)| *other).filter(move |other| *other != host).chain(earlier)
+    }
+
     pub fn host_count(&self, cluster: ClusterId) -> usize {
         self.clusters.members(Bucket::cluster(cluster)).map_or(0, |members| members.hosts.len())
     }

@@ -326,3 +326,15 @@ fn exhaustive_capacity_loses_every_host_unless_it_is_cancelled() {
     assert_eq!((complete, cancelled), (Some((280, true)), None));
     assert!(some < all / 10, "{some} of {all}");
 }
+
+#[test]
+fn neighbours_are_the_next_connected_hosts_of_the_cluster_however_far_their_ids_are() {
+    let mut cell = Large::new(SIZES[0], Layout::Listed);
+    cell.apply(EndpointId::SYSTEM, CommandBody::HostSilent { host: large_host_id(1) });
+    let neighbours = |number| -> Vec<HostId> {
+        let host = cell.fleet.host(large_host_id(number)).unwrap();
+        cell.fleet.neighbours_of(host).iter().map(|other| other.id).collect()
+    };
+    assert_eq!(neighbours(0), [2, 3, 4].map(large_host_id));
+    assert_eq!(neighbours(CLUSTER_HOSTS - 1), [0, 2, 3].map(large_host_id));
+}

@@ -221,15 +221,9 @@ impl Fleet {
 
     /// Returns up to three connected hosts of the same cluster that follow `host` in id order.
     pub fn neighbours_of(&self, host: &berth_model::Host) -> Vec<&berth_model::Host> {
-        const CANDIDATES_MAX: usize = 64;
         const NEIGHBOURS: usize = 3;
-        let ring = self.hosts.range(host.id..).chain(self.hosts.range(..host.id));
-        let others = ring.skip(1).take(CANDIDATES_MAX).map(|(_, record)| &record.host);
-        let is_neighbour = |other: &&berth_model::Host| {
-            other.cluster == host.cluster
-                && crate::fleet::container::removal::is_connected(&other.state)
-        };
-        others.filter(is_neighbour).take(NEIGHBOURS).collect()
+        let ring = self.levels.connected_after(host.cluster, host.id);
+        ring.take(NEIGHBOURS).filter_map(|id| self.host(id)).collect()
     }
 
     pub(in crate::fleet) fn set_availability(
