@@ -5,6 +5,7 @@
 //!
 //! Does not: record changes; `PlacementIndex` writes the journals.
 
+use super::capabilities::Capabilities;
 use super::layout::{LeafLayout, NONE};
 use super::tickets::{TicketAllocation, Tickets};
 use crate::fleet::{Fleet, HostBound, HostLoad};
@@ -47,6 +48,7 @@ pub struct HotRow {
 #[derive(Clone, Debug)]
 pub struct ColdRow {
     pub facts: Arc<HostFacts>,
+    pub capabilities: Capabilities,
     /// The indexes in `Dense::stores` of the datastores that the host reaches.
     pub stores: Box<[u32]>,
     /// The subset of `stores` that is too slow for the host to create new disks on.
@@ -210,6 +212,7 @@ impl Dense {
         let numa = numa.map(|node| limit_of_node(policy, node.capacity));
         ColdRow {
             facts: Arc::clone(&host.facts),
+            capabilities: Capabilities::among(&host.facts.labels),
             slow: slow.filter_map(number).collect(),
             stores: reached.filter_map(number).collect(),
             held: host.held.clone(),

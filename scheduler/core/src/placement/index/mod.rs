@@ -23,6 +23,7 @@
 //!
 //! Does not: change the fleet or have the final say. Apply validates every decision again.
 
+mod capabilities;
 mod checks;
 mod class;
 mod decide;

@@ -8,6 +8,7 @@
 //!
 //! Does not: borrow from the request, so a class can outlive it.
 
+use super::capabilities::Capabilities;
 use super::dense::{ColdRow, Dense};
 use super::layout::NONE;
 use super::tree::REFUSED;
@@ -40,6 +41,8 @@ pub struct RequestShape {
     resources: BTreeMap<String, u64>,
     networks: BTreeSet<String>,
     host_labels: BTreeMap<String, String>,
+    /// The capabilities among `host_labels`.
+    capabilities: Capabilities,
     delta: Delta,
     disk: Bytes,
     datastore_labels: BTreeMap<String, String>,
@@ -84,6 +87,7 @@ impl RequestShape {
             resources: demand.resources.clone(),
             networks: demand.networks.clone(),
             host_labels: demand.host_labels.clone(),
+            capabilities: Capabilities::among(&demand.host_labels),
             delta: query.delta,
             disk: demand.disk,
             datastore_labels: demand.datastore_labels.clone(),
@@ -251,8 +255,11 @@ impl RequestShape {
     pub fn demands(&self, fleet: &Fleet, dense: &Dense, leaf: usize) -> bool {
         let Some(cold) = &dense.cold[leaf] else { return false };
         let facts = &cold.facts;
-        let labelled =
-            self.host_labels.iter().all(|(name, value)| facts.labels.get(name) == Some(value));
+        let labelled = if self.host_labels.len() == self.capabilities.count() {
+            cold.capabilities.contains(self.capabilities)
+        } else {
+            self.host_labels.iter().all(|(name, value)| facts.labels.get(name) == Some(value))
+        };
         let reached = self.networks.iter().all(|network| facts.supply.networks.contains(network));
         labelled
             && reached

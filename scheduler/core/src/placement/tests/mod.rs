@@ -279,3 +279,18 @@ fn index_matches_full_scan_after_cached_request_classes_are_evicted() {
         }
     }
 }
+
+#[test]
+fn host_needs_each_capability_and_other_label_of_the_demand() {
+    let mut cell = Cell::shared(0);
+    let hosts = ["berth.networks=0,a=x", "berth.networks=1", "berth.volumes=1,a=x"];
+    for (n, own) in (1..).zip(hosts) {
+        cell.host(n, berth_model::HostFacts { labels: labels(own), ..facts(n, "main", &[100]) });
+    }
+    let host_for = |text| start(&cell, &Demand { host_labels: labels(text), ..demand() }).ok();
+    assert_eq!(host_for("berth.networks=1"), Some(host_id(2)));
+    assert_eq!(host_for("berth.networks=0"), Some(host_id(1)));
+    assert_eq!(host_for("berth.volumes=1,a=x"), Some(host_id(3)));
+    assert_eq!(host_for("berth.networks=1,a=x"), None);
+    assert_eq!(host_for("berth.networks=1,berth.volumes=1"), None);
+}
