@@ -384,15 +384,10 @@ impl Scheduler {
         is_exhaustive: bool,
     ) -> Result<whatif::WhatIfResult, ReadError> {
         let fleet = Arc::clone(&self.shared.published.fleet.borrow());
-        let (sender, answer) = tokio::sync::oneshot::channel();
-        tokio::task::spawn_blocking(move || {
-            let effort = Effort { is_exhaustive, is_cancelled: &|| sender.is_closed() };
-            if let Some(result) = whatif::answer_with(&fleet, &query, effort) {
-                // The caller may have left just now.
-                let _ = sender.send(result);
-            }
+        let answer = compute_until_dropped(move |is_cancelled| {
+            whatif::answer_with(&fleet, &query, Effort { is_exhaustive, is_cancelled })
         });
-        answer.await.map_err(|_| ReadError::Stopped)
+        answer.await?.ok_or(ReadError::Stopped)
     }
 
     /// Computes recommended VM migrations for a cluster on a blocking thread, without changing
@@ -401,8 +396,10 @@ impl Scheduler {
     pub async fn advice(&self, cluster: ClusterId) -> Result<Option<Advice>, ReadError> {
         let fleet = Arc::clone(&self.shared.published.fleet.borrow());
         let (usage, now) = (self.shared.usage.borrow().clone(), clock::wall().max(fleet.time()));
-        let advising = move || mobility::advise(&fleet, &usage, cluster, now);
-        tokio::task::spawn_blocking(advising).await.map_err(|_| ReadError::Stopped)
+        compute_until_dropped(move |is_cancelled| {
+            mobility::advise_until(&fleet, &usage, cluster, now, is_cancelled)
+        })
+        .await
     }
 
     /// Lists the workloads that remain on `host` in `fleet`, and why each has not moved. Runs on a
@@ -413,8 +410,10 @@ impl Scheduler {
         host: HostId,
     ) -> Result<Option<DrainStatus>, ReadError> {
         let now = clock::wall().max(fleet.time());
-        let compute = move || mobility::drain_status(&fleet, host, now);
-        tokio::task::spawn_blocking(compute).await.map_err(|_| ReadError::Stopped)
+        compute_until_dropped(move |is_cancelled| {
+            mobility::drain_status_until(&fleet, host, now, is_cancelled)
+        })
+        .await
     }
 
     /// Returns the Raft role, term, leader and log indexes of this replica.
@@ -515,4 +514,17 @@ fn transient_key() -> IdempotencyKey {
     static COUNT: AtomicU64 = AtomicU64::new(0);
     let count = u128::from(COUNT.fetch_add(1, Ordering::Relaxed));
     IdempotencyKey::from_bytes((u128::from_be_bytes(*FIRST.as_bytes()) ^ count).to_be_bytes())
+}
+
+/// Runs `compute` on a blocking thread. Its argument returns true once this future is dropped.
+async fn compute_until_dropped<T: Send + 'static>(
+    compute: impl FnOnce(&dyn Fn() -> bool) -> T + Send + 'static,
+) -> Result<T, ReadError> {
+    let (sender, answer) = tokio::sync::oneshot::channel();
+    tokio::task::spawn_blocking(move || {
+        let result = compute(&|| sender.is_closed());
+        // The caller may have left.
+        let _ = sender.send(result);
+    });
+    answer.await.map_err(|_| ReadError::Stopped)
 }

@@ -59,7 +59,7 @@ pub const OPERATIONS: &[Operation] = &[
 ];
 
 async fn get(call: Call) -> Result<HttpResponse, Problem> {
-    let (cluster, advice) = advise(&call).await?;
+    let (cluster, advice) = call.unless_client_leaves(advise(&call)).await?;
     Ok(HttpResponse::Ok().json(show::advice(&newest(&call.api), cluster, &advice)))
 }
 

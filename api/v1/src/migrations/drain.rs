@@ -82,8 +82,11 @@ pub const OPERATIONS: &[Operation] = &[
 async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let host = lookup::host(&reading.fleet, call.path("host"))?.id;
-    let _permit = call.api.query_permit().await?;
-    Ok(with_freshness(drain_status_response(&call, reading.fleet.clone(), host).await?, &reading))
+    let status = async {
+        let _permit = call.api.query_permit().await?;
+        drain_status_response(&call, reading.fleet.clone(), host).await
+    };
+    Ok(with_freshness(call.unless_client_leaves(status).await?, &reading))
 }
 
 async fn drain(call: Call) -> Result<HttpResponse, Problem> {

@@ -151,9 +151,21 @@ fn check(fleet: &Fleet, moves: &[Move]) -> Result<(), Rejection> {
 
 /// Returns the drain status of a host, or `None` if the host does not exist.
 pub fn drain_status(fleet: &Fleet, host: HostId, now: Timestamp) -> Option<DrainStatus> {
+    drain_status_until(fleet, host, now, &|| false)
+}
+
+/// Like [`drain_status`], but stops searching once `is_cancelled` returns true. The result is then
+/// incomplete.
+pub fn drain_status_until(
+    fleet: &Fleet,
+    host: HostId,
+    now: Timestamp,
+    is_cancelled: &dyn Fn() -> bool,
+) -> Option<DrainStatus> {
     fleet.host(host)?;
     let history = MigrationHistory::of(fleet, now);
     let mut round = Round::without_limits(fleet, &history, now, SEARCHES_MAX);
+    round.is_cancelled = is_cancelled;
     let leaving = |id| (id, leaving(&mut round, id, host));
     let mut left: Vec<_> = in_drain_order(fleet, host).into_iter().map(leaving).collect();
     let arriving = fleet.migrations_to(host);
@@ -202,10 +214,23 @@ fn leaving(round: &mut Round<'_>, id: ContainerId, host: HostId) -> Leaving {
 /// the cluster's HA is disarmed or its circuit breaker has tripped. May take seconds in a large
 /// cluster.
 pub fn advise(fleet: &Fleet, usage: &Usage, cluster: ClusterId, now: Timestamp) -> Option<Advice> {
+    advise_until(fleet, usage, cluster, now, &|| false)
+}
+
+/// Like [`advise`], but stops searching once `is_cancelled` returns true. The result is then
+/// incomplete.
+pub fn advise_until(
+    fleet: &Fleet,
+    usage: &Usage,
+    cluster: ClusterId,
+    now: Timestamp,
+    is_cancelled: &dyn Fn() -> bool,
+) -> Option<Advice> {
     fleet.cluster(cluster)?;
     let policy = fleet.availability_policy(cluster).balancing;
     let history = MigrationHistory::of(fleet, now);
     let mut round = Round::without_limits(fleet, &history, now, SEARCHES_MAX);
+    round.is_cancelled = is_cancelled;
     let (metric, goal) = match LoadMetric::of(fleet, cluster, usage) {
         Some(metric) => (metric, policy.goal),
         None => (LoadMetric::Charges, BalancingGoal::Reservations),

@@ -292,6 +292,9 @@ impl<'a> SolverRows<'a> {
         if self.vm_rows[vm].host == host {
             return true;
         }
+        if (self.round.is_cancelled)() {
+            return false;
+        }
         let group = self.groups[vm].get_or_init(|| {
             let group = MoveGroup::of(
                 &self.round.projected,

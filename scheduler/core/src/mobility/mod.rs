@@ -27,7 +27,10 @@ mod tests;
 mod usage;
 mod violations;
 
-pub use advice::{Advice, DrainStatus, Leaving, advise, drain_status, moves_for, moves_to_cluster};
+pub use advice::{
+    Advice, DrainStatus, Leaving, advise, advise_until, drain_status, drain_status_until,
+    moves_for, moves_to_cluster,
+};
 pub use round::MoveProposal;
 pub use usage::Usage;
 

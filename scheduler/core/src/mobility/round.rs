@@ -59,6 +59,8 @@ pub(super) struct Round<'a> {
     in_flight: Option<Fleet>,
     pub proposals: Vec<MoveProposal>,
     pub searches_left: u32,
+    /// Once this returns true, no further search starts.
+    pub is_cancelled: &'a dyn Fn() -> bool,
 }
 
 impl MoveProposal {
@@ -97,6 +99,7 @@ impl<'a> Round<'a> {
             in_flight: None,
             proposals,
             searches_left: max_searches,
+            is_cancelled: &|| false,
         }
     }
 
@@ -213,7 +216,9 @@ impl<'a> Round<'a> {
         let within = |in_flight: &Fleet| {
             in_flight.host(host).is_some_and(|host| in_flight.may_start_migration_from(host))
         };
-        self.searches_left > 0 && self.in_flight.as_ref().is_none_or(within)
+        self.searches_left > 0
+            && !(self.is_cancelled)()
+            && self.in_flight.as_ref().is_none_or(within)
     }
 
     /// Returns whether the cluster has a running or proposed migration.

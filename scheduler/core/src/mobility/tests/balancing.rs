@@ -161,3 +161,16 @@ fn packing_empties_hosts_but_preserves_failover_capacity() {
     world.advance(200);
     assert_eq!(world.causes(), []);
 }
+
+#[test]
+fn cancelled_advice_and_drain_status_search_for_no_target() {
+    let world = World::new(3, &SKEWED);
+    let (fleet, now) = (&world.cell.fleet, world.now());
+    let advice = |stop: bool| advise_until(fleet, &world.usage, CLUSTER, now, &|| stop).unwrap();
+    assert_eq!([false, true].map(|stop| advice(stop).proposals.len()), [2, 0]);
+    let unplanned = |stop: bool| {
+        let left = drain_status_until(fleet, host_id(1), now, &|| stop).unwrap().left;
+        left.iter().filter(|(_, leaving)| *leaving == Leaving::Later).count()
+    };
+    assert_eq!([false, true].map(unplanned), [0, 4]);
+}
