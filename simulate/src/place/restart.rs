@@ -139,18 +139,29 @@ async fn checks(
     let (runs, all) = (last.running, u64::from(options.vms));
     let detail = format!("{runs} of {all} running after {rounds} leader failures");
     report.check("fleet", "all_running", if runs == all { Ok(detail) } else { Err(detail) });
-    let mut diverged = Vec::new();
-    for id in cell.ids() {
-        let state = cell.check(id, last.index).await?;
-        if state.state_hash != last.state_hash || state.broken.is_some() {
-            diverged.push(format!("replica {id}: {:?}", state.broken));
-        }
-    }
-    let result = if diverged.is_empty() {
-        Ok(format!("index {}", last.index))
-    } else {
-        Err(diverged.join(", "))
-    };
+    let result = agreement(cell, leader).await?;
     report.check("fleet", "replicas_agree", result);
     Ok(())
+}
+
+/// Compares the replicas at one log index. The log still grows for a while after a restart.
+async fn agreement(cell: &mut Cell, leader: u64) -> Result<Result<String, String>, PlaceError> {
+    const ATTEMPTS: u32 = 10;
+    for _ in 0..ATTEMPTS {
+        let first = cell.check(leader, 0).await?;
+        let mut states = Vec::new();
+        for id in cell.ids() {
+            states.push((id, cell.check(id, first.index).await?));
+        }
+        if states.iter().any(|(_, state)| state.index != first.index) {
+            continue;
+        }
+        states.retain(|(_, it)| it.state_hash != first.state_hash || it.broken.is_some());
+        let diverged = states.iter().map(|(id, it)| format!("replica {id}: {:?}", it.broken));
+        return Ok(match states.is_empty() {
+            true => Ok(format!("index {}", first.index)),
+            false => Err(diverged.collect::<Vec<_>>().join(", ")),
+        });
+    }
+    Ok(Err("the log does not stop growing".to_owned()))
 }

@@ -13,7 +13,7 @@ use crate::synthetic::SyntheticCell;
 use berth_model::CellId;
 use berth_wire::pki::Authority;
 use berth_wire::tls::{Identity, Role, TlsFiles};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, kill_process, setpriority_process};
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::net::SocketAddr;
@@ -28,6 +28,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(300);
 /// Interval between readiness checks. Readiness has no notification, so it must be polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
+const REPLICA_NICENESS: i32 = 5;
 
 pub struct Servers {
     replicas: Vec<Replica>,
@@ -167,6 +168,20 @@ impl Servers {
     /// The resident memory in bytes of the replica at `position`.
     pub fn memory(&self, position: usize) -> u64 {
         self.replicas[position].child.id().and_then(crate::memory::resident).unwrap_or(0)
+    }
+
+    /// Lowers the replicas' CPU priority. One thread runs all simulated nodes, and would otherwise get
+    /// no more CPU than each thread of a replica. Its heartbeats would then be late, as those of real
+    /// hosts with their own CPUs are not.
+    pub fn yield_to_nodes(&self) {
+        for pid in self.replicas.iter().filter_map(|replica| replica.child.id()) {
+            let threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten();
+            let ids = threads.flatten().filter_map(|it| it.file_name().to_str()?.parse().ok());
+            for thread in ids.filter_map(Pid::from_raw) {
+                // The thread may have exited.
+                let _ = setpriority_process(Some(thread), REPLICA_NICENESS);
+            }
+        }
     }
 
     pub async fn kill(&mut self, position: usize) -> Result<(), PlaceError> {

@@ -41,7 +41,9 @@ async fn drain_cluster(fleet: &Fleet, report: &mut BenchReport) -> Result<(), Pl
     let post = |verb| fleet.api.request(Method::POST, &format!("/v1/clusters/{name}/{verb}"));
     let mark = fleet.mark();
     send(post("drain").json(&json!({"move_pinned": true}))).await?;
-    wait_until(async || left() == 0, "the drained cluster still runs container VMs").await?;
+    while let before @ 1.. = left() {
+        wait_until(async || left() < before, "the drain makes no progress").await?;
+    }
     fleet.wait_until_all_run().await?;
     recovered(fleet, report, "drain cluster", &mark).await?;
     send(post("undrain")).await.map(drop)

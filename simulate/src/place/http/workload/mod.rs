@@ -33,6 +33,8 @@ const LATENCIES: [&str; 2] = ["p50_ms", "p99_ms"];
 /// Maximum number of projects that are replaced, and the number of clients that replace them.
 const REPLACED_MAX: u32 = 200;
 const REPLACING_CLIENTS: usize = 32;
+/// From this many hosts, the thread of the simulated nodes needs more than an equal share of two cores.
+const MANY_HOSTS: u32 = 2000;
 
 #[derive(Clone, Copy, Debug)]
 pub struct WorkloadOptions {
@@ -81,6 +83,9 @@ pub async fn run_bench(
     );
     let mut report = BenchReport::new("fleet", about);
     let mut fleet = Fleet::start(options, program, directory).await?;
+    if options.hosts >= MANY_HOSTS {
+        fleet.servers.yield_to_nodes();
+    }
     let outcome = steps(&mut fleet, &mut report).await;
     fleet.servers.stop().await;
     outcome.map(|()| report)
