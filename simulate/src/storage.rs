@@ -108,6 +108,10 @@ async fn disks(
         let mount = docker.mount();
         results.push((volume, docker.disk(&["-v", &mount], MOUNT_POINT, *seconds).await?));
     }
+    let shared = cell.name("shared");
+    cell.run(&["volume", "create", "-o", "Shared=true", &shared]).await?;
+    let mount = format!("{shared}:{MOUNT_POINT}");
+    results.push(("shared-volume", cell.disk(&["-v", &mount], MOUNT_POINT, *seconds).await?));
     for (case, speeds) in &results {
         for (((figure, _, unit), speed), host) in JOBS.into_iter().zip(speeds).zip(host) {
             report.figure(case, figure, *speed, unit);

@@ -29,13 +29,14 @@ def create_lan() -> None:
 
 
 @contextlib.contextmanager
-def cell(setup: Setup, image: str, *options: str) -> Iterator[None]:
+def cell(setup: Setup, image: str, *options: str) -> Iterator[str]:
+    """Starts a local cell and yields its state directory."""
     with tempfile.TemporaryDirectory(dir=setup.work) as state:
         up = ["up", "--name=bench", f"--state={state}", f"--assets={setup.assets}", f"--preload={setup.images}/{image}.tar"]
         with daemon(setup.work / "cell.log", setup.berth, *up, *options, ready="DOCKER_HOST="):
             run("docker", "-H", CELL, "run", "--rm", image, "true")
             wait_until_idle()
-            yield
+            yield state
 
 
 @contextlib.contextmanager

@@ -3,9 +3,14 @@ from functools import partial
 from statistics import median
 
 import nomad
-from harness import Figures, Setup, medians, table
+from harness import Figures, Setup, medians
+from pages import Blocks, lines, table, text
 
 RATE = ("fill", "vms_per_second")
+# Container VMs in each cell that is compared with Nomad.
+PLAIN_VMS = 20_000
+QUESTIONS = {"capacity_ms": "`capacity`", "lose_host_ms": "`what-if lose`", "lose_cluster_ms": "`what-if lose-cluster`",
+             "distinct_batch_ms": "A batch of 4,096 different sizes"}
 
 
 def measure(setup: Setup, hosts: int, clusters: int, vms: int, tenants: int, *options: str) -> Figures:
@@ -13,22 +18,25 @@ def measure(setup: Setup, hosts: int, clusters: int, vms: int, tenants: int, *op
     return medians(setup, partial(setup.bench, "fleet", *sizes, f"--directory={setup.work}", *options))
 
 
-def placement(setup: Setup) -> None:
+def placement(setup: Setup) -> Blocks:
     peer = median(nomad.placements_per_second(setup.work, 1000, 100) for _ in range(setup.rounds))
-    cells = {(hosts, clusters): measure(setup, hosts, clusters, 10 * hosts, 0, "--no-faults")
-             for hosts, clusters in ((1000, 10), (10_000, 100), (10_000, 1))}
+    cells = {(hosts, clusters): measure(setup, hosts, clusters, vms, 0, "--no-faults")
+             for hosts, clusters, vms in ((1000, 10, 10_000), (10_000, 100, PLAIN_VMS), (10_000, 1, PLAIN_VMS))}
     rows: list[list[str | float]] = [["Nomad: allocations placed", 1000, "", peer, 1, ""]]
     rows += [["berth: container VMs running", hosts, clusters, it[RATE], it[RATE] / peer, it["fill", "p99_ms"]]
              for (hosts, clusters), it in cells.items()]
-    table("Placement compared with Nomad", ["Work", "Hosts", "Clusters", "Per second", "Ratio to Nomad", "p99 ms"], rows)
-    questions = {"capacity_ms": "`capacity`", "lose_host_ms": "`what-if lose`", "lose_cluster_ms": "`what-if lose-cluster`",
-                 "distinct_batch_ms": "A batch of 4,096 different sizes"}
-    table("An operator's questions", ["Question", "1,000 hosts, ms", "10,000 hosts, ms"],
-          ([title, cells[1000, 10]["question", name], cells[10_000, 100]["question", name]]
-           for name, title in questions.items()))
+    small, large = cells[1000, 10], cells[10_000, 100]
+    return {
+        "placement": table(["Work", "Hosts", "Clusters", "Per second", "Ratio to Nomad", "p99 ms"], rows),
+        "questions": table(["Question", "1,000 hosts, ms", "10,000 hosts, ms"],
+                           ([title, small["question", name], large["question", name]] for name, title in QUESTIONS.items())),
+        "headline-placement": lines(["Container VMs started through `/v1`, on 1,000 and 10,000 simulated hosts",
+                                     f"{text(small[RATE])} and {text(large[RATE])} a second",
+                                     f"Nomad places {text(peer)} a second on 1,000"]),
+    }
 
 
-def fleet(setup: Setup) -> None:
+def fleet(setup: Setup) -> Blocks:
     cells = [measure(setup, hosts, hosts // 100, 10 * hosts, hosts // 10) for hosts in (1000, 10_000)]
     rows = {
         "Container VMs brought to running, per second": RATE,
@@ -40,11 +48,12 @@ def fleet(setup: Setup) -> None:
         "p99 of a scrape, ms": ("scrape under load", "p99_ms"),
         "Leader's memory, MiB": ("cell", "leader_mib"),
         "Lost rack: until all run again, s": ("lose rack", "seconds"),
+        "Cluster drain: container VMs": ("drain cluster", "vms"),
         "Cluster drain, s": ("drain cluster", "seconds"),
         "Killed leader: until the next write, s": ("kill leader", "next_write_seconds"),
         "Killed leader: until all hosts are back, s": ("kill leader", "seconds"),
         "Killed leader: MiB to nodes": ("kill leader", "mib_to_nodes"),
         "Restart of that replica, s": ("restart replica", "seconds"),
     }
-    table("A fleet with tenants", ["Figure", "1,000 hosts", "10,000 hosts"],
-          ([title, *(cell[key] for cell in cells)] for title, key in rows.items()))
+    return {"fleet": table(["Figure", "1,000 hosts", "10,000 hosts"],
+                           ([title, *(cell[key] for cell in cells)] for title, key in rows.items()))}

@@ -1,4 +1,4 @@
-"""Processes, temporary network namespaces and tables for the benchmarks."""
+"""Processes and repeated measurements for the benchmarks."""
 import contextlib
 import dataclasses
 import json
@@ -6,7 +6,7 @@ import os
 import statistics
 import subprocess
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 Argument = str | int | Path
@@ -88,16 +88,3 @@ def medians(setup: Setup, measure: Callable[[], Figures]) -> Figures:
 def ip(*lines: str) -> None:
     for line in lines:
         run("ip", *line.split())
-
-
-def table(title: str, columns: Iterable[str], rows: Iterable[Iterable[str | float]]) -> None:
-    """Prints a Markdown table."""
-    def text(cell: str | float) -> str:
-        if isinstance(cell, str):
-            return cell
-        return f"{cell:,.0f}" if cell >= 100 or cell == int(cell) else f"{cell:.{1 if cell >= 10 else 2}f}"
-
-    header = list(columns)
-    print(f"\n### {title}\n\n| {' | '.join(header)} |\n|{'---|' * len(header)}")
-    for row in rows:
-        print(f"| {' | '.join(map(text, row))} |", flush=True)

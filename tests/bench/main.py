@@ -3,7 +3,10 @@
 Everything runs in temporary network namespaces without a route to the outside. It needs root.
 """
 import argparse
+import hashlib
+import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -15,21 +18,27 @@ from pathlib import Path
 import ceiling
 import commands
 import endpoints
+import pages
 from fleet import fleet, placement
-from harness import Figures, Setup, daemon, medians, run, table
+from harness import Figures, Setup, daemon, medians, run
 from migration import migration
+from pages import Blocks, lines, table, text
 
 
-def docker(setup: Setup) -> None:
+def docker(setup: Setup) -> Blocks:
     with endpoints.cell(setup, "busybox", "--hosts=4"):
         ours = commands.measure(setup, endpoints.CELL)
     with endpoints.engine(setup, "busybox") as engine:
         theirs = commands.measure(setup, engine)
     rows = ((name, round(ms), round(theirs[name]), ms / theirs[name]) for name, ms in ours.items())
-    table("Docker commands", ["Command", "berth ms", "Docker Engine ms", "Ratio"], rows)
+    headlines = {"`docker run --rm busybox true`": "`run --rm busybox true`",
+                 f"{commands.BURST} of those at once": f"{commands.BURST} concurrent `run --rm`"}
+    return {"docker": table(["Command", "berth ms", "Docker Engine ms", "Ratio"], rows),
+            "headline-docker": lines(*([title, f"{text(ours[name])} ms", f"Docker Engine: {text(theirs[name])} ms"]
+                                       for title, name in headlines.items()))}
 
 
-def network(setup: Setup) -> None:
+def network(setup: Setup) -> Blocks:
     figures = medians(setup, lambda: {("ceiling", "tcp"): ceiling.tcp(setup)})
     with (daemon(setup.work / "qperf.log", "nsenter", "--net=/run/netns/outside", "qperf"),
           endpoints.engine(setup, "qperf") as engine):
@@ -44,10 +53,13 @@ def network(setup: Setup) -> None:
     rows: list[list[str | float]] = [["Plain QEMU", "one host", figures["ceiling", "tcp"], "", "", ""]]
     rows += [[drivers[driver], paths[path], *(figures[f"{driver}-{path}", name] for name in names)]
              for driver in drivers for path in paths if (f"{driver}-{path}", names[0]) in figures]
-    table("Networks", ["Driver", "Path", "TCP MiB/s", "UDP MiB/s", "TCP latency µs", "UDP latency µs"], rows)
+    same, two, peer_tcp = (text(figures[case, names[0]]) for case in ("kernel-same-host", "kernel-two-hosts", "engine-bridge"))
+    return {"network": table(["Driver", "Path", "TCP MiB/s", "UDP MiB/s", "TCP latency µs", "UDP latency µs"], rows),
+            "headline-network": lines(["TCP between containers, on one host and encrypted between two",
+                                       f"{same} and {two} MiB/s", f"Docker Engine on one host: {peer_tcp} MiB/s"])}
 
 
-def storage(setup: Setup) -> None:
+def storage(setup: Setup) -> Blocks:
     names = ["read_mib_per_second", "write_mib_per_second", "random_read_iops", "random_write_iops", "synced_write_iops"]
 
     def measure() -> Figures:
@@ -57,30 +69,32 @@ def storage(setup: Setup) -> None:
 
     with endpoints.cell(setup, "fio", "--hosts=1"), endpoints.engine(setup, "fio") as engine:
         figures = medians(setup, measure)
-    cases = {"host": "Host", "ceiling": "Plain QEMU", "volume": "berth, volume", "own-disk": "berth, delta disk",
+    cases = {"host": "Host", "ceiling": "Plain QEMU", "volume": "berth, volume", "own-disk": "berth, delta disk, cached",
+             "shared-volume": "berth, shared volume",
              "engine-volume": "Docker Engine, volume", "engine-overlay": "Docker Engine, overlay"}
-    table("Storage", ["Target", "Read MiB/s", "Write MiB/s", "Random reads/s", "Random writes/s", "Synced writes/s"],
-          ([title, *(figures.get((case, name), "") for name in names)] for case, title in cases.items()))
+    columns = ["Target", "Read MiB/s", "Write MiB/s", "Random reads/s", "Random writes/s", "Synced writes/s"]
+    return {"storage": table(columns, ([title, *(figures.get((case, name), "") for name in names)]
+                                       for case, title in cases.items()))}
 
 
-def disks(setup: Setup) -> None:
+def disks(setup: Setup) -> Blocks:
     columns = ["Read MiB/s", "Write MiB/s", "Random reads/s", "Random writes/s"]
     figures = medians(setup, lambda: {(title, column): value for title, options in ceiling.DISK_OPTIONS.items()
                                       for column, value in zip(columns, ceiling.disk(setup, options), strict=True)})
-    table("Disk options in plain QEMU", ["Options", *columns],
-          ([title, *(figures[title, column] for column in columns)] for title in ceiling.DISK_OPTIONS))
+    return {"disks": table(["Options of plain QEMU", *columns],
+                           ([title, *(figures[title, column] for column in columns)] for title in ceiling.DISK_OPTIONS))}
 
 
-def decisions(setup: Setup) -> None:
+def decisions(setup: Setup) -> Blocks:
     names = ["cpu_us_per_decision", "decide_us", "apply_us", "sync_us", "bytes_per_vm"]
     sizes = {hosts: medians(setup, partial(setup.bench, "plan", "--only=churn", "--hosts", hosts))
              for hosts in (100, 1000, 10_000, 100_000)}
-    table("Placement decisions", ["Hosts", "CPU µs per decision", "Decide", "Apply", "Sync", "Bytes per VM", "CPU ratio"],
-          ([hosts, *(figures["churn", name] for name in names), figures["churn", names[0]] / sizes[1000]["churn", names[0]]]
-           for hosts, figures in sizes.items()))
+    rows = ([hosts, *(figures["churn", name] for name in names), figures["churn", names[0]] / sizes[1000]["churn", names[0]]]
+            for hosts, figures in sizes.items())
+    return {"decisions": table(["Hosts", "CPU µs per decision", "Decide", "Apply", "Sync", "Bytes per VM", "CPU ratio"], rows)}
 
 
-def packing(setup: Setup) -> None:
+def packing(setup: Setup) -> Blocks:
     sources = [(path.name.split(".")[0], "azure", [f"--trace=azure:{path}", "--first=50000"]) for path in setup.traces]
     rows: list[list[str | float]] = []
     for name, case, options in sources or [("synthetic", "made-up", ["--first=10000"])]:
@@ -91,17 +105,47 @@ def packing(setup: Setup) -> None:
             plans = [(f"budget-{percent}%", "budget_moves") for percent in (1, 2, 5)] + [(case, "moves")]
             saved = [f"{figures[plan, 'hosts_saved']:.0f} / {figures[plan, moves]:.0f}" for plan, moves in plans]
             rows.append([name, host, bound, *(f"{share * 100:.1f} %" for share in over), *saved])
-    table("Packing", ["Trace", "vCPUs, GiB", "Bound", "Best fit", "Online", "After moves",
-                      "Hosts saved / moves: 1 %", "2 %", "5 %", "10 %"], rows)
+    return {"packing": table(["Trace", "vCPUs, GiB", "Bound", "Best fit", "Online", "After moves",
+                              "Hosts saved / moves: 1 %", "2 %", "5 %", "10 %"], rows)}
 
 
-PARTS = {part.__name__: part
-         for part in (docker, network, migration, storage, disks, placement, fleet, decisions, packing)}
+DOCUMENTED = {part.__name__: part for part in (docker, network, migration, storage, placement, fleet, packing)}
+PARTS = DOCUMENTED | {part.__name__: part for part in (disks, decisions)}
+
+
+def describe(berth: Path, rounds: int) -> str:
+    """Returns the commit, the machine and the versions of the peers."""
+    commit = run("git", "-C", pages.ROOT, "rev-parse", "--short=8", "HEAD").strip() if (pages.ROOT / ".git").exists() else "none"
+    model = re.findall(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())[0]
+    build = "incremental release" if os.environ.get("CARGO_PROFILE_RELEASE_INCREMENTAL") == "true" else "release"
+    programs = {"berth": berth, "QEMU": "qemu-system-x86_64", "Docker Engine": "dockerd", "Nomad": "nomad"}
+    versions = [name + " " + re.findall(r"\d+\.\d+\.\d+", run(path, "--version"))[0]
+                for name, path in programs.items() if shutil.which(path)]
+    return (f"Commit {commit}, {build} build, {'one round' if rounds == 1 else f'median of {rounds} rounds'}. "
+            f"{os.cpu_count()} cores of {model}, guests under {ceiling.ACCELERATOR.upper()}.\n{', '.join(versions)}.\n")
+
+
+def measure_part(name: str, options: argparse.Namespace) -> Blocks:
+    """Runs a part, and stores its result beside the binary for `--resume`."""
+    berth = options.inputs[0]
+    key = hashlib.sha256(berth.read_bytes() + repr((options.seconds, options.rounds, options.trace)).encode())
+    stored = berth.parent / "bench" / f"{name}-{key.hexdigest()[:16]}.json"
+    if not (options.resume and stored.exists()):
+        with tempfile.TemporaryDirectory(dir=options.directory.resolve()) as work:
+            _, assets, images, busybox = options.inputs
+            setup = Setup(berth, assets, images, busybox, Path(work), options.seconds, options.rounds, options.trace)
+            result = PARTS[name](setup)
+        stored.parent.mkdir(exist_ok=True)
+        stored.write_text(json.dumps(result))
+    blocks: Blocks = json.loads(stored.read_text())
+    return blocks
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="cargo xtask bench", description=__doc__)
-    parser.add_argument("parts", nargs="*", metavar="PART", help=f"{', '.join(PARTS)}; default all")
+    parser.add_argument("parts", nargs="*", metavar="PART", help=f"{', '.join(PARTS)}; default: all but the last two")
+    parser.add_argument("--write", action="store_true", help="put the results into the README and docs/performance.md")
+    parser.add_argument("--resume", action="store_true", help="keep the results of parts that finished with the same binary")
     parser.add_argument("--seconds", type=int, default=3, help="duration of each qperf and fio test; default 3")
     parser.add_argument("--rounds", type=int, default=3, help="measurements to take the median of; default 3")
     parser.add_argument("--trace", type=Path, action="append", default=[], help="Azure trace to pack; repeatable")
@@ -114,23 +158,27 @@ def main() -> None:
         parser.error("--seconds and --rounds must be at least 1")
     if missing := [path for path in (*options.trace, options.directory) if not path.exists()]:
         parser.error(f"{missing[0]} does not exist")
+    if options.write and options.parts:
+        parser.error("--write needs the results of one whole run; name no part")
+    if options.write and run("git", "-C", pages.ROOT, "status", "--porcelain"):
+        parser.error("--write names the measured commit; commit your changes first")
     if not options.inputs:
         # xtask first runs this script without --inputs, to validate the arguments before it builds anything.
-        print("parts:", *(options.parts or PARTS))
+        print("parts:", *(options.parts or DOCUMENTED))
         return
     for name in [name for name in os.environ if name.startswith(("DOCKER_", "BERTH_"))]:
         del os.environ[name]
     os.environ.update(DOCKER_HOST=endpoints.CELL, BERTH_API=endpoints.API, BERTH_ACCELERATOR=ceiling.ACCELERATOR)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     endpoints.create_lan()
-    berth, assets, images, busybox = options.inputs
-    print(f"{os.cpu_count()} cores, {ceiling.ACCELERATOR.upper()}")
-    for program in berth, "qemu-system-x86_64", "dockerd", "nomad":
-        if shutil.which(program):
-            print(run(program, "--version").splitlines()[0], flush=True)
-    for name in options.parts or PARTS:
-        with tempfile.TemporaryDirectory(dir=options.directory.resolve()) as work:
-            PARTS[name](Setup(berth, assets, images, busybox, Path(work), options.seconds, options.rounds, options.trace))
+    blocks = {"run": describe(options.inputs[0], options.rounds)}
+    print(blocks["run"], flush=True)
+    for name in options.parts or DOCUMENTED:
+        result = measure_part(name, options)
+        print(f"## {name}\n", *(it for block, it in result.items() if not block.startswith("headline")), sep="\n", flush=True)
+        blocks |= result
+    if options.write:
+        pages.write(blocks)
 
 
 if __name__ == "__main__":

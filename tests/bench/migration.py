@@ -1,4 +1,4 @@
-"""Measures the longest wait of Redis clients during a live migration."""
+"""Measures the longest wait of Redis clients during a live migration, and their outage when its host dies."""
 import json
 import socket
 import time
@@ -6,9 +6,11 @@ from concurrent.futures import ThreadPoolExecutor
 from statistics import median
 
 import endpoints
-from harness import Setup, run, table, wait_until
+from harness import Setup, run, wait_until
+from pages import Blocks, lines, table, text
 
 PORT = 6379
+MIGRATIONS_EACH_WAY = 3
 # Each client asks whether the key `stop` exists, and repeats that after this time until it does.
 SLEEP_SECONDS = 0.01
 # A measurement continues until the source has stopped forwarding frames.
@@ -22,20 +24,41 @@ until [[ $response == :1* ]]; do
 done; echo $longest"""
 
 
-def migration(setup: Setup) -> None:
+def migration(setup: Setup) -> Blocks:
     rows: list[list[str | float]] = []
+    outages, headlines = {}, []
     for driver in "kernel", "switch":
-        with endpoints.cell(setup, "redis", "--hosts=3", "--ports-at-hosts", f"--network-driver={driver}"):
+        with endpoints.cell(setup, "redis", "--hosts=3", "--ports-at-hosts", f"--network-driver={driver}") as state:
             address = start_containers(setup)
             _, *idle = measure(setup, address, None)
-            samples = [measure(setup, address, host) for host in ["h2", "h1"] * setup.rounds]
+            samples = [measure(setup, address, host) for host in ["h2", "h1"] * MIGRATIONS_EACH_WAY]
+            outages[driver] = outage(setup, address, state)
         downtimes, *waits = zip(*samples, strict=True)
         for client, before, during in zip(["container on a third host", "published port"], idle, waits, strict=True):
-            rows.append([f"`{driver}`", client, len(samples), median(downtimes), max(downtimes),
-                         median(during), max(during), before])
-    table("Live migration as a Redis client sees it",
-          ["Driver", "Client", "Migrations", "Reported downtime ms, median", "Worst", "Longest wait ms, median", "Worst",
-           "Longest wait without a migration"], rows)
+            rows.append([f"`{driver}`", client, median(downtimes), max(downtimes), median(during), max(during), before])
+        if driver == "kernel":
+            headlines = [["Longest wait of a Redis client in a live migration",
+                          f"{text(median(waits[0]))} ms, at worst {text(max(waits[0]))}",
+                          f"The VM is paused for {text(median(downtimes))} ms"],
+                         ["Redis answers again after its host dies", f"{text(outages[driver])} s", ""]]
+    columns = ["Driver", "Client", "Reported downtime ms, median", "Worst", "Longest wait ms, median", "Worst",
+               "Longest wait without a migration"]
+    return {"migration": table(columns, rows), "headline-migration": lines(*headlines),
+            "failover": table(["Driver", "Answers again after, s"], ([f"`{name}`", it] for name, it in outages.items()))}
+
+
+def outage(setup: Setup, address: str, state: str) -> float:
+    """Kills the host of Redis, and returns the seconds until its published port answers again."""
+    def answers() -> bool:
+        try:
+            return ask(address, "PING", timeout=0.5) == b"+PONG"
+        except (OSError, RuntimeError):
+            return False
+
+    started = time.monotonic()
+    run(setup.berth, "host", "kill", "h1", f"--state={state}")
+    wait_until("Redis on another host", answers)
+    return time.monotonic() - started
 
 
 def start_containers(setup: Setup) -> str:
@@ -84,8 +107,8 @@ def longest_wait(address: str) -> float:
     return longest * 1000
 
 
-def ask(address: str, command: str) -> bytes:
-    with socket.create_connection((address, PORT), timeout=60) as connection:
+def ask(address: str, command: str, timeout: float = 60) -> bytes:
+    with socket.create_connection((address, PORT), timeout=timeout) as connection:
         return exchange(connection, command)
 
 

@@ -114,6 +114,7 @@ fn storage_bench_leaves_no_container_or_volume() {
         "host",
         "own-disk",
         "run",
+        "shared-volume",
         "snapshot-idle",
         "snapshot-mounted",
         "volume",
