@@ -22,6 +22,7 @@ mod clock;
 mod datastores;
 mod disk_space;
 mod dispatcher;
+mod fair_tasks;
 mod fence_command;
 pub mod handle;
 mod listener;

@@ -4,6 +4,7 @@
 //! leader counted it as missed, it would end healthy sessions, and their reconnects would add to its
 //! load.
 
+use super::super::fair_tasks;
 use actix::ArbiterHandle;
 use std::sync::Arc;
 
@@ -26,7 +27,7 @@ impl SessionThreads {
         for thread in &self.threads {
             let probe = Arc::clone(&self.probes);
             // A thread that has stopped drops the probe too.
-            thread.spawn(async move { drop(probe) });
+            thread.spawn(async move { fair_tasks::spawn(async move { drop(probe) }) });
         }
         true
     }
@@ -40,7 +41,7 @@ mod tests {
 
     async fn run_queued_tasks(thread: &Arbiter) {
         let (done, is_done) = oneshot::channel();
-        thread.spawn(async move { done.send(()).unwrap() });
+        thread.spawn(async move { fair_tasks::spawn(async move { done.send(()).unwrap() }) });
         is_done.await.unwrap();
     }
 

@@ -21,12 +21,12 @@
 mod inbound;
 mod outbound;
 
-use super::clock;
 use super::dispatcher::{Admit, Dispatcher, SessionAdmission, SessionEnded};
 use super::machine::PublishedState;
 use super::mailbox::{Mailbox, Posted};
 use super::mover::HostUsageReport;
 use super::proposer::{ProposeFailure, Proposer};
+use super::{clock, fair_tasks};
 use actix::{
     Actor, ActorContext, ActorFutureExt, Addr, AsyncContext, Context, Handler, StreamHandler,
     WrapFuture,
@@ -135,34 +135,34 @@ impl NodeSession {
     pub fn open(host: HostId, link: Link, facts: HostFacts, shared: NodeSessionContext) {
         let (sender, receiver) = link.split();
         let (outbox, messages) = mpsc::channel(OUTBOX);
-        actix_rt::spawn(write(sender, messages));
+        fair_tasks::spawn(write(sender, messages));
         let mailbox = Mailbox::new(&shared.metrics, "dispatcher");
-        NodeSession::create(|context| {
-            context.set_mailbox_capacity(MAILBOX);
-            context.add_stream(incoming(receiver));
-            NodeSession {
-                host,
-                facts,
-                shared,
-                mailbox,
-                outbox,
-                state: NodeSessionState::Registering,
-                number: 0,
-                leader_since: clock::now(),
-                sent: None,
-                directory: None,
-                ranges: SentRanges::default(),
-                directory_index: 0,
-                sent_schedulers: None,
-                watched: Vec::new(),
-                watch: None,
-                reports: VecDeque::new(),
-                reporting: false,
-                facts_changed: false,
-                recording: false,
-                acknowledged_index: 0,
-            }
-        });
+        let mut context = Context::new();
+        context.set_mailbox_capacity(MAILBOX);
+        context.add_stream(incoming(receiver));
+        let session = NodeSession {
+            host,
+            facts,
+            shared,
+            mailbox,
+            outbox,
+            state: NodeSessionState::Registering,
+            number: 0,
+            leader_since: clock::now(),
+            sent: None,
+            directory: None,
+            ranges: SentRanges::default(),
+            directory_index: 0,
+            sent_schedulers: None,
+            watched: Vec::new(),
+            watch: None,
+            reports: VecDeque::new(),
+            reporting: false,
+            facts_changed: false,
+            recording: false,
+            acknowledged_index: 0,
+        };
+        fair_tasks::spawn(context.into_future(session));
     }
 
     fn request_admission(&mut self, context: &mut Context<Self>) {
