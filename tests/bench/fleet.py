@@ -37,7 +37,15 @@ def placement(setup: Setup) -> Blocks:
 
 
 def fleet(setup: Setup) -> Blocks:
-    cells = [measure(setup, hosts, hosts // 100, 10 * hosts, hosts // 10) for hosts in (1000, 10_000)]
+    return {"fleet": with_tenants(setup, 1000)}
+
+
+def large_fleet(setup: Setup) -> Blocks:
+    return {"large-fleet": with_tenants(setup, 10_000)}
+
+
+def with_tenants(setup: Setup, hosts: int) -> str:
+    cell = measure(setup, hosts, hosts // 100, 10 * hosts, hosts // 10)
     rows = {
         "Container VMs brought to running, per second": RATE,
         "p99 of a create while filling, ms": ("fill", "p99_ms"),
@@ -55,5 +63,4 @@ def fleet(setup: Setup) -> Blocks:
         "Killed leader: MiB to nodes": ("kill leader", "mib_to_nodes"),
         "Restart of that replica, s": ("restart replica", "seconds"),
     }
-    return {"fleet": table(["Figure", "1,000 hosts", "10,000 hosts"],
-                           ([title, *(cell[key] for cell in cells)] for title, key in rows.items()))}
+    return table(["Figure", f"{hosts:,} hosts"], ([title, cell[key]] for title, key in rows.items()))

@@ -19,7 +19,7 @@ import ceiling
 import commands
 import endpoints
 import pages
-from fleet import fleet, placement
+from fleet import fleet, large_fleet, placement
 from harness import Figures, Setup, daemon, medians, run
 from migration import migration
 from pages import Blocks, lines, table, text
@@ -110,10 +110,10 @@ def packing(setup: Setup) -> Blocks:
 
 
 DOCUMENTED = {part.__name__: part for part in (docker, network, migration, storage, placement, fleet, packing)}
-PARTS = DOCUMENTED | {part.__name__: part for part in (disks, decisions)}
+PARTS = DOCUMENTED | {part.__name__: part for part in (disks, decisions, large_fleet)}
 
 
-def describe(berth: Path, rounds: int) -> str:
+def describe(berth: Path, rounds: int, seconds: int) -> str:
     """Returns the commit, the machine and the versions of the peers."""
     commit = run("git", "-C", pages.ROOT, "rev-parse", "--short=8", "HEAD").strip() if (pages.ROOT / ".git").exists() else "none"
     model = re.findall(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())[0]
@@ -122,7 +122,8 @@ def describe(berth: Path, rounds: int) -> str:
     versions = [name + " " + re.findall(r"\d+\.\d+\.\d+", run(path, "--version"))[0]
                 for name, path in programs.items() if shutil.which(path)]
     return (f"Commit {commit}, {build} build, {'one round' if rounds == 1 else f'median of {rounds} rounds'}. "
-            f"{os.cpu_count()} cores of {model}, guests under {ceiling.ACCELERATOR.upper()}.\n{', '.join(versions)}.\n")
+            f"{os.cpu_count()} cores of {model}, guests under {ceiling.ACCELERATOR.upper()}.\n"
+            f"{', '.join(versions)}. Each qperf and fio test ran for {seconds} s.\n")
 
 
 def measure_part(name: str, options: argparse.Namespace) -> Blocks:
@@ -143,7 +144,7 @@ def measure_part(name: str, options: argparse.Namespace) -> Blocks:
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="cargo xtask bench", description=__doc__)
-    parser.add_argument("parts", nargs="*", metavar="PART", help=f"{', '.join(PARTS)}; default: all but the last two")
+    parser.add_argument("parts", nargs="*", metavar="PART", help=f"{', '.join(PARTS)}; default: all but the last three")
     parser.add_argument("--write", action="store_true", help="put the results into the README and docs/performance.md")
     parser.add_argument("--resume", action="store_true", help="keep the results of parts that finished with the same binary")
     parser.add_argument("--seconds", type=int, default=3, help="duration of each qperf and fio test; default 3")
@@ -171,7 +172,7 @@ def main() -> None:
     os.environ.update(DOCKER_HOST=endpoints.CELL, BERTH_API=endpoints.API, BERTH_ACCELERATOR=ceiling.ACCELERATOR)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     endpoints.create_lan()
-    blocks = {"run": describe(options.inputs[0], options.rounds)}
+    blocks = {"run": describe(options.inputs[0], options.rounds, options.seconds)}
     print(blocks["run"], flush=True)
     for name in options.parts or DOCUMENTED:
         result = measure_part(name, options)
