@@ -53,7 +53,8 @@ def network(setup: Setup) -> Blocks:
     rows: list[list[str | float]] = [["Plain QEMU", "one host", figures["ceiling", "tcp"], "", "", ""]]
     rows += [[drivers[driver], paths[path], *(figures[f"{driver}-{path}", name] for name in names)]
              for driver in drivers for path in paths if (f"{driver}-{path}", names[0]) in figures]
-    same, two, peer_tcp = (text(figures[case, names[0]]) for case in ("kernel-same-host", "kernel-two-hosts", "engine-bridge"))
+    compared = "kernel-same-host", "kernel-two-hosts", "engine-bridge"
+    same, two, peer_tcp = (text(figures[case, names[0]]) for case in compared)
     return {"network": table(["Driver", "Path", "TCP MiB/s", "UDP MiB/s", "TCP latency µs", "UDP latency µs"], rows),
             "headline-network": lines(["TCP between containers, on one host and encrypted between two",
                                        f"{same} and {two} MiB/s", f"Docker Engine on one host: {peer_tcp} MiB/s"])}
@@ -91,7 +92,8 @@ def decisions(setup: Setup) -> Blocks:
              for hosts in (100, 1000, 10_000, 100_000)}
     rows = ([hosts, *(figures["churn", name] for name in names), figures["churn", names[0]] / sizes[1000]["churn", names[0]]]
             for hosts, figures in sizes.items())
-    return {"decisions": table(["Hosts", "CPU µs per decision", "Decide", "Apply", "Sync", "Bytes per VM", "CPU ratio"], rows)}
+    columns = ["Hosts", "CPU µs per decision", "Decide", "Apply", "Sync", "Bytes per VM", "CPU ratio"]
+    return {"decisions": table(columns, rows)}
 
 
 def packing(setup: Setup) -> Blocks:
@@ -115,10 +117,11 @@ PARTS = DOCUMENTED | {part.__name__: part for part in (disks, decisions, large_f
 
 def describe(berth: Path, rounds: int, seconds: int) -> str:
     """Returns the commit, the machine and the versions of the peers."""
-    commit = run("git", "-C", pages.ROOT, "rev-parse", "--short=8", "HEAD").strip() if (pages.ROOT / ".git").exists() else "none"
+    is_clone = (pages.ROOT / ".git").exists()
+    commit = run("git", "-C", pages.ROOT, "rev-parse", "--short=8", "HEAD").strip() if is_clone else "unknown"
     model = re.findall(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())[0]
     build = "incremental release" if os.environ.get("CARGO_PROFILE_RELEASE_INCREMENTAL") == "true" else "release"
-    programs = {"berth": berth, "QEMU": "qemu-system-x86_64", "Docker Engine": "dockerd", "Nomad": "nomad"}
+    programs = {"berth": str(berth), "QEMU": "qemu-system-x86_64", "Docker Engine": "dockerd", "Nomad": "nomad"}
     versions = [name + " " + re.findall(r"\d+\.\d+\.\d+", run(path, "--version"))[0]
                 for name, path in programs.items() if shutil.which(path)]
     return (f"Commit {commit}, {build} build, {'one round' if rounds == 1 else f'median of {rounds} rounds'}. "
@@ -176,7 +179,8 @@ def main() -> None:
     print(blocks["run"], flush=True)
     for name in options.parts or DOCUMENTED:
         result = measure_part(name, options)
-        print(f"## {name}\n", *(it for block, it in result.items() if not block.startswith("headline")), sep="\n", flush=True)
+        tables = (it for block, it in result.items() if not block.startswith("headline"))
+        print(f"## {name}\n", *tables, sep="\n", flush=True)
         blocks |= result
     if options.write:
         pages.write(blocks)

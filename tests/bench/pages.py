@@ -33,6 +33,6 @@ def write(blocks: Blocks) -> None:
     """Replaces every generated block. Changes no page if a block is missing."""
     headlines = "".join(rows for name, rows in blocks.items() if name.startswith("headline"))
     blocks = blocks | {"headlines": table(["Figure", "berth", "For comparison"], []) + headlines}
-    pages = {page: BLOCK.sub(lambda it: f"{it[1]}{blocks[it[2]]}{it[3]}", page.read_text()) for page in PAGES}
+    pages = {page: BLOCK.sub(lambda it: f"{it[1]}\n{blocks[it[2]]}\n{it[3]}", page.read_text()) for page in PAGES}
     for page, content in pages.items():
         page.write_text(content)
