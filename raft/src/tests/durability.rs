@@ -96,7 +96,7 @@ async fn lagging_follower_receives_snapshot_and_restarts_from_snapshot() {
 
 #[tokio::test]
 async fn snapshot_follows_burst_of_writes() {
-    let mut group = Group::started(1, |_| {}).await;
+    let group = Group::started(1, |_| {}).await;
     let leader = group.leader().await;
     for _ in 0..3 {
         group.propose(leader, &"x".repeat(800 << 10)).await;

@@ -51,7 +51,6 @@ impl Host {
         datapath.set_drivers(vec![Arc::new(MockDriver(packets))]);
         let publishing = PublishOptions::default();
         let gateway = Gateway::with(Arc::clone(&datapath), DnsServer::new(), publishing, true);
-        kernel::choose_stack(&gateway).await;
         datapath.set_gateway(&gateway);
         let tunnel_task = datapath.spawn_tunnel_receiver();
         Host { tunnel, datapath, gateway, _tunnel_task: tunnel_task, _directory: directory }

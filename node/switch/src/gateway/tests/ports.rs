@@ -43,7 +43,6 @@ async fn connect(port: u16) -> TcpStream {
 
 /// Checks a request and response between a client and the guest through `port`.
 async fn check(guest: &mut Guest, port: u16) {
-    kernel::choose_stack(&guest.device.gateway).await;
     guest.listen(80);
     let client = actix_rt::spawn(async move {
         let mut stream = connect(port).await;
@@ -88,7 +87,6 @@ pub(super) async fn published_port_on_another_host_reaches_guest() {
     let mut elsewhere = published(NetworkState::default(), Protocol::Tcp, port);
     elsewhere.way_out = true;
     let (serving, mut from_serving) = gateway(elsewhere, host(2));
-    kernel::choose_stack(&serving).await;
     let (sender, packets) = mpsc::unbounded_channel();
     let guests = Arc::clone(&own);
     actix_rt::spawn(async move {

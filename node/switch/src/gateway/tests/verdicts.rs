@@ -207,7 +207,6 @@ async fn gateway_answers_pings() {
 pub(super) async fn guest_reaches_outside_over_ipv6() {
     let listener = TcpListener::bind("[::1]:0").await.unwrap();
     let mut guest = Guest::with_own_gateway();
-    kernel::choose_stack(&guest.device.gateway).await;
     guest.connect(listener.local_addr().unwrap());
     guest.until(|socket| socket.may_send().then_some(())).await;
     let (mut peer, _) = listener.accept().await.unwrap();
