@@ -148,7 +148,7 @@ async fn round_trip(guest: &mut Guest, peer: &mut TcpStream, message: &[u8; 8]) 
 }
 
 #[actix_rt::test]
-pub(super) async fn outbound_connection_survives_migration() {
+async fn outbound_connection_survives_migration() {
     let mut cell = Cell::start().await;
     // Use 127.0.0.2, because 127.0.0.1 is the hosts' address and is blocked for guests.
     let listener = TcpListener::bind("127.0.0.2:0").await.unwrap();
@@ -161,7 +161,7 @@ pub(super) async fn outbound_connection_survives_migration() {
 }
 
 #[actix_rt::test]
-pub(super) async fn published_port_connection_survives_migration() {
+async fn published_port_connection_survives_migration() {
     let mut cell = Cell::start().await;
     cell.guest.listen(80);
     let port = cell.port;

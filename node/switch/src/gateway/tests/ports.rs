@@ -74,14 +74,14 @@ async fn check(guest: &mut Guest, port: u16) {
 }
 
 #[actix_rt::test]
-pub(super) async fn published_port_reaches_guest() {
+async fn published_port_reaches_guest() {
     let (_reserved, port) = free_port();
     let (gateway, packets) = gateway(published(state(), Protocol::Tcp, port), host(1));
     check(&mut Guest::new(gateway, packets), port).await;
 }
 
 #[actix_rt::test]
-pub(super) async fn published_port_on_another_host_reaches_guest() {
+async fn published_port_on_another_host_reaches_guest() {
     let (_reserved, port) = free_port();
     let (own, mut to_others) = gateway(state(), host(1));
     let mut elsewhere = published(NetworkState::default(), Protocol::Tcp, port);

@@ -204,7 +204,7 @@ async fn gateway_answers_pings() {
 }
 
 #[actix_rt::test]
-pub(super) async fn guest_reaches_outside_over_ipv6() {
+async fn guest_reaches_outside_over_ipv6() {
     let listener = TcpListener::bind("[::1]:0").await.unwrap();
     let mut guest = Guest::with_own_gateway();
     guest.connect(listener.local_addr().unwrap());
@@ -274,7 +274,7 @@ async fn guest_that_exhausts_flow_budget_does_not_affect_other_guests() {
 }
 
 #[actix_rt::test]
-pub(super) async fn removing_guest_resets_open_connections() {
+async fn removing_guest_resets_open_connections() {
     let (mut guest, mut peer) = connected().await;
     guest.device.gateway.follow(&Fabric::new(Arc::default(), Some(host(1))));
     let error = timeout(WAIT_TIMEOUT, peer.read_u8()).await.unwrap().unwrap_err();
