@@ -127,6 +127,14 @@ async fn ready(scheduler: &Scheduler) -> Result<ReplicaResponse, String> {
     let mut fleets = scheduler.watch();
     let set_up = fleets.wait_for(|fleet| fleet.cell().is_some());
     with_timeout("the cell is not set up", set_up).await?;
+    // A replica that restarts from a snapshot has its state before it hears from the leader.
+    let has_leader = async {
+        while scheduler.replica().leader.is_none() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        Ok::<(), ()>(())
+    };
+    with_timeout("no leader is known", has_leader).await?;
     let status = scheduler.replica();
     let leader = status.leader.ok_or("no leader is known")?;
     Ok(ReplicaResponse::Ready { leader, term: status.term })
