@@ -35,7 +35,10 @@ pub(super) fn targets(
         Some(drain) => drain.to.map_or(*cluster != first.cluster, |to| to == *cluster),
         None => *cluster == first.cluster,
     };
-    let clusters = fleet.clusters().map(|cluster| cluster.id).filter(is_wanted);
+    // A VM may stay in its cluster even if its endpoint no longer lists that cluster.
+    let is_allowed =
+        |id: &_| *id == first.cluster || fleet.allows_cluster(first.vm.endpoint(), *id);
+    let clusters = fleet.clusters().map(|cluster| cluster.id).filter(is_wanted).filter(is_allowed);
     let hosts = clusters.flat_map(|cluster| fleet.hosts_of(cluster));
     let mut domains: BTreeMap<_, Vec<&Host>> = BTreeMap::new();
     for host in hosts.filter(|host| fleet.host_position(host.id).is_some_and(|it| it.open)) {

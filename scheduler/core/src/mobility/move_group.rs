@@ -8,7 +8,7 @@
 
 use crate::fleet::admit::LoadBasis;
 use crate::fleet::rules::{MatchedRules, cost, host_breaks};
-use crate::fleet::{Fleet, MigrationCandidate, immovable};
+use crate::fleet::{ClusterLoad, Fleet, MigrationCandidate, immovable};
 use crate::placement::{Guides, PlacementQuery, scan};
 use berth_model::availability::{HaPolicy, Mobility};
 use berth_model::mobility::{Manner, MigrationBlocker, Move};
@@ -16,6 +16,10 @@ use berth_model::{
     ClusterId, ContainerId, ContainerVm, Explanation, Host, HostId, PlacementRefusal, Rejection,
     Resources, RuleId, RuleKind,
 };
+use std::collections::BTreeSet;
+
+/// A search of other clusters may end once it has examined this many hosts.
+const ENOUGH_HOSTS: usize = 64;
 
 /// The initiator of a move, which determines the allowed migration modes and targets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,6 +77,16 @@ pub(super) struct MoveTarget {
     copies: usize,
     /// The host's score under the cluster's placement strategy. Lower is better.
     score: u64,
+}
+
+/// The targets and refusals among the hosts that a search has examined.
+#[derive(Default)]
+struct TargetSearch {
+    examined: usize,
+    found: Vec<MoveTarget>,
+    refusals: Explanation,
+    /// The first obstacle, and the index in the group's `members` of the VM that has it.
+    blocked: Option<(usize, MigrationBlocker)>,
 }
 
 /// The reason why one host is not a valid target.
@@ -181,11 +195,14 @@ impl MoveGroup {
         failed_target: Option<HostId>,
     ) -> Result<Vec<MoveTarget>, Rejection> {
         let hosts = self.without_members.hosts_of(self.first().cluster);
-        self.best_of(hosts.filter(|host| is_wanted(host)), failed_target)
+        let mut search = TargetSearch::default();
+        self.examine(hosts.filter(|host| is_wanted(host)), &mut search);
+        self.ranked(search, failed_target)
     }
 
-    /// Like [`Self::targets`], but searches the cluster `to`, or else all other clusters that the
-    /// group's endpoint may use.
+    /// Like [`Self::targets`], but searches the cluster `to`, or else the other clusters that the
+    /// group's endpoint may use. Clusters that reach the delta disk come first, and then the emptiest.
+    /// The search ends early once the remaining clusters can offer no better [`MoveTarget::class`].
     pub fn targets_in_other_clusters(
         &mut self,
         to: Option<ClusterId>,
@@ -203,17 +220,35 @@ impl MoveGroup {
         let (fleet, first) = (&self.without_members, self.first());
         let is_wanted = |id: &ClusterId| to.map_or(*id != first.cluster, |to| to == *id);
         let clusters = fleet.clusters_of(first.vm.endpoint()).map(|it| it.id).filter(is_wanted);
-        self.best_of(clusters.flat_map(|cluster| fleet.hosts_of(cluster)), failed_target)
+        let sharing = first.vm.datastore.into_iter().flat_map(|delta| fleet.clusters_at(delta));
+        let sharing: BTreeSet<ClusterId> = sharing.collect();
+        let mut clusters: Vec<ClusterId> = clusters.collect();
+        clusters.sort_by_cached_key(|id| (!sharing.contains(id), fullness(fleet, *id), *id));
+        let mut search = TargetSearch::default();
+        for cluster in clusters {
+            let is_ideal = |target: &MoveTarget| {
+                self.is_ideal(target) && (target.copies == 0 || !sharing.contains(&cluster))
+            };
+            if search.examined >= ENOUGH_HOSTS && search.found.iter().any(is_ideal) {
+                break;
+            }
+            self.examine(fleet.hosts_of(cluster), &mut search);
+        }
+        self.ranked(search, failed_target)
     }
 
-    fn best_of<'a>(
-        &self,
-        hosts: impl Iterator<Item = &'a Host>,
-        failed_target: Option<HostId>,
-    ) -> Result<Vec<MoveTarget>, Rejection> {
+    /// Whether a target violates no rule, and takes every VM live that allows it.
+    fn is_ideal(&self, target: &MoveTarget) -> bool {
+        let (violated, cold, _, penalty, _) = target.class();
+        let always_cold = self.members.iter().filter(|it| it.mode == Ok(Manner::Cold)).count();
+        violated == 0 && penalty == 0 && cold <= always_cold
+    }
+
+    fn examine<'a>(&self, hosts: impl Iterator<Item = &'a Host>, search: &mut TargetSearch) {
         let (fleet, guides) = (&self.without_members, Guides::default());
-        let (mut found, mut refusals, mut blocked) = (Vec::new(), Explanation::default(), None);
+        let TargetSearch { examined, found, refusals, blocked } = search;
         for host in hosts {
+            *examined += 1;
             match self.screen(host, LoadBasis::Now) {
                 Ok(moves) if moves.is_empty() => {}
                 Ok(moves) => {
@@ -236,10 +271,18 @@ impl MoveGroup {
                 }
                 Err(TargetRefusal::Refused(refusal)) => refusals.refuse(host.id, refusal),
                 Err(TargetRefusal::Blocked(position, why)) => {
-                    blocked = blocked.or(Some((position, why)))
+                    blocked.get_or_insert((position, why));
                 }
             }
         }
+    }
+
+    /// Returns the targets that a search has found, best first, or the reason why it has none.
+    fn ranked(
+        &self,
+        TargetSearch { mut found, refusals, blocked, .. }: TargetSearch,
+        failed_target: Option<HostId>,
+    ) -> Result<Vec<MoveTarget>, Rejection> {
         if found.is_empty() {
             let (position, why) = blocked.unwrap_or((0, MigrationBlocker::Nowhere(refusals)));
             return Err(immovable(&self.members[position].candidate.vm, why));
@@ -328,6 +371,15 @@ impl MoveGroup {
         }
         penalty
     }
+}
+
+/// Returns the allocated share of a cluster's CPU or memory, whichever is higher, in millionths.
+fn fullness(fleet: &Fleet, cluster: ClusterId) -> u128 {
+    let ClusterLoad { limit, charged, .. } = fleet.load_of_cluster(cluster);
+    let share = |part: u64, all: u64| {
+        (u128::from(part) * 1_000_000).checked_div(all.into()).unwrap_or(u128::MAX)
+    };
+    share(charged.cpu.0, limit.cpu.0).max(share(charged.memory.0, limit.memory.0))
 }
 
 /// Returns the total cost of the preferred host rules that `host` violates.

@@ -58,6 +58,10 @@ impl Fleet {
                 let place = bucket.as_ref().map(std::slice::from_ref);
                 let place = place.map_or(PlacementBuckets::Nowhere, PlacementBuckets::In);
                 let group = self.group_of(rule);
+                // A higher minimum only lowers the number of violations.
+                if evaluate::breaks(rule, group, place, 0) == 0 {
+                    return 0;
+                }
                 // Computing a `spread` rule's least populated bucket may visit many hosts. Skip
                 // that for a host that cannot reach the VM's disks, because the datastore filter
                 // refuses such a host anyway.
