@@ -4,10 +4,11 @@ use super::answer::{self, Answer};
 use super::call::Call;
 use super::error::DockerError;
 use berth_api_operations::access::Denied;
-use berth_api_operations::clock;
 use berth_api_operations::translate::container::DRIVER;
 use berth_api_operations::translate::version::{API_VERSION, API_VERSION_MIN, ENGINE_VERSION};
 use berth_api_operations::translate::{time, volume};
+use berth_api_operations::{View, clock};
+
 use berth_model::rejection::QuotaKind;
 use berth_model::{ClusterId, Endpoint, Host, HostFacts, HostState, VmState};
 use berth_scheduler::Fleet;
@@ -35,7 +36,7 @@ pub(super) fn ping(call: &Call) -> Answer {
 
 pub(super) async fn version(call: &Call) -> Result<Answer, DockerError> {
     let view = call.view().await?;
-    let hypervisors = distinct_facts(&view.fleet, |facts| &facts.hypervisor);
+    let hypervisors = distinct_facts(&view, |facts| &facts.hypervisor);
     let component = |name: &str, version: String, details: &[(&str, &str)]| {
         let details = details.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect();
         SystemVersionComponents { name: name.to_owned(), version, details: Some(details) }
@@ -64,23 +65,24 @@ pub(super) async fn version(call: &Call) -> Result<Answer, DockerError> {
         go_version: Some(String::new()),
         os: Some("linux".to_owned()),
         arch: Some(ARCHITECTURE.to_owned()),
-        kernel_version: Some(kernels(&view.fleet)),
+        kernel_version: Some(kernels(&view)),
         experimental: Some(false),
         build_time: Some(String::new()),
     };
     Ok(answer::json(StatusCode::OK, &json!(version)))
 }
 
-/// Returns the distinct non-empty values that the hosts report for one field of `HostFacts`, such
-/// as the kernel version.
-fn distinct_facts(fleet: &Fleet, field: fn(&HostFacts) -> &str) -> BTreeSet<&str> {
-    fleet.hosts().map(|host| field(&host.facts)).filter(|field| !field.is_empty()).collect()
+/// Returns the distinct non-empty values that the endpoint's hosts report for one field of
+/// `HostFacts`, such as the kernel version.
+fn distinct_facts(view: &View, field: fn(&HostFacts) -> &str) -> BTreeSet<&str> {
+    let hosts = view.fleet.hosts_allowed(view.endpoint);
+    hosts.map(|host| field(&host.facts)).filter(|field| !field.is_empty()).collect()
 }
 
 /// Returns the kernel versions of the hosts, since Docker Engine also reports the host kernel.
 /// Usually all hosts run the same version.
-fn kernels(fleet: &Fleet) -> String {
-    distinct_facts(fleet, |facts| &facts.kernel).into_iter().collect::<Vec<_>>().join(", ")
+fn kernels(view: &View) -> String {
+    distinct_facts(view, |facts| &facts.kernel).into_iter().collect::<Vec<_>>().join(", ")
 }
 
 pub(super) async fn info(call: &Call) -> Result<Answer, DockerError> {
@@ -139,7 +141,7 @@ pub(super) async fn info(call: &Call) -> Result<Answer, DockerError> {
         debug: Some(false),
         system_time: Some(time::show(clock::now())),
         logging_driver: Some("json-file".to_owned()),
-        kernel_version: Some(kernels(fleet)),
+        kernel_version: Some(kernels(&view)),
         operating_system: Some(format!("berth {BUILD}")),
         os_version: Some(String::new()),
         os_type: Some("linux".to_owned()),

@@ -2,10 +2,10 @@
 
 use crate::call::Call;
 use crate::errors::{Problem, ProblemKind};
-use crate::lookup;
 use crate::operation::{Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
 use crate::parameter::Parameter;
 use crate::request::reading;
+use crate::{in_background, lookup};
 use actix_web::HttpResponse;
 use berth_api_operations::access::RequiredAccess;
 use berth_model::view::{StrandedItemView, StrandedView, bounds};
@@ -55,14 +55,16 @@ async fn of_host(call: Call) -> Result<HttpResponse, Problem> {
     let fleet = reading(&call).await?.fleet;
     let id = lookup::host(&fleet, call.path("host"))?.id;
     let _permit = call.api.query_permit().await?;
-    Ok(HttpResponse::Ok().json(stranded(&fleet, |store| store.hosts.iter().eq([&id]))))
+    let view = move || stranded(&fleet, |store| store.hosts.iter().eq([&id]));
+    Ok(HttpResponse::Ok().json(in_background(view).await?))
 }
 
 async fn of_cluster(call: Call) -> Result<HttpResponse, Problem> {
     let fleet = reading(&call).await?.fleet;
     let id = lookup::cluster(&fleet, call.path("cluster"))?.id;
     let _permit = call.api.query_permit().await?;
-    Ok(HttpResponse::Ok().json(stranded(&fleet, |store| fleet.clusters_at(store.id).eq([id]))))
+    let view = move || stranded(&fleet, |store| fleet.clusters_at(store.id).eq([id]));
+    Ok(HttpResponse::Ok().json(in_background(view).await?))
 }
 
 fn stranded(fleet: &Fleet, is_private: impl Fn(&Datastore) -> bool) -> StrandedView {

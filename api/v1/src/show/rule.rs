@@ -51,7 +51,7 @@ fn subjects(fleet: &Fleet, rule: &Rule) -> u64 {
             && selector.matches(labels)
             && each.as_ref().is_none_or(|each| labels.contains_key(each))
     };
-    let placed = fleet.containers().filter(|vm| vm.state.charged().is_some());
+    let placed = fleet.containers_under(owner).filter(|vm| vm.state.charged().is_some());
     let vms = placed.filter(|vm| applies_to(vm.endpoint(), vm.labels())).count();
     let reservations = fleet.reservations_of(EndpointId::SYSTEM);
     let reservations = reservations

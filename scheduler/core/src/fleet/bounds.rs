@@ -8,7 +8,7 @@
 use super::Fleet;
 use super::admit::{AdmissionRequest, Delta};
 use super::rules::RuleMatch;
-use berth_model::{ClusterId, DatastoreId, Host, HostId, RuleKind};
+use berth_model::{ClusterId, DatastoreId, EndpointId, Host, HostId, RuleKind};
 
 /// A superset of the hosts that a request may use.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -79,6 +79,17 @@ impl Fleet {
             HostBound::Clusters(ids) => Box::new(ids.into_iter().flat_map(|id| self.hosts_of(id))),
             HostBound::Datastore(id) => Box::new(self.hosts_at(id)),
         }
+    }
+
+    /// The hosts of the clusters that an endpoint may use, in the order of their ids.
+    pub fn hosts_allowed(&self, endpoint: EndpointId) -> Box<dyn Iterator<Item = &Host> + '_> {
+        if self.endpoint(endpoint).is_none_or(|it| it.policy.clusters.is_empty()) {
+            return Box::new(self.hosts());
+        }
+        let hosts = self.clusters_of(endpoint).flat_map(|cluster| self.hosts_of(cluster.id));
+        let mut hosts: Vec<&Host> = hosts.collect();
+        hosts.sort_unstable_by_key(|host| host.id);
+        Box::new(hosts.into_iter())
     }
 
     /// The hosts that reach a datastore, in the order of their ids.

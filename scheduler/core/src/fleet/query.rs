@@ -207,8 +207,12 @@ impl Fleet {
     /// An endpoint's container VMs, or all VMs for `EndpointId::SYSTEM`. Omits VMs that are being
     /// removed.
     pub fn containers_of(&self, endpoint: EndpointId) -> impl Iterator<Item = &ContainerVm> {
-        let vms = all_or_own(endpoint, || self.containers(), self.owned_containers(endpoint));
-        vms.filter(move |vm| is_visible_to(vm, endpoint))
+        self.containers_under(endpoint).filter(move |vm| is_visible_to(vm, endpoint))
+    }
+
+    /// Like [`Self::containers_of`], but includes VMs that are being removed.
+    pub fn containers_under(&self, endpoint: EndpointId) -> impl Iterator<Item = &ContainerVm> {
+        all_or_own(endpoint, || self.containers(), self.owned_containers(endpoint))
     }
 
     /// The container VMs that `owner` owns, including VMs that are being removed, ordered by id.
@@ -387,6 +391,11 @@ impl Fleet {
             .host_changes
             .range((index + 1, HostId::from_bytes([0; 16]))..)
             .map(|(_, host)| *host)
+    }
+
+    /// The last log index at which the host's container VMs may have changed.
+    pub(crate) fn last_change_of(&self, host: HostId) -> u64 {
+        self.hosts.get(&host).map_or(self.index, |record| record.changed)
     }
 
     /// Log index of the last command that may have freed capacity. A container VM whose placement

@@ -36,7 +36,7 @@ pub(crate) fn explain_with(
     let mut judge = HostJudge::new(&fleet, query, &matched);
     // Leave hosts outside the endpoint's allowed clusters out of the report on why placement
     // failed.
-    for host in fleet.hosts().filter(|host| fleet.allows_cluster(query.endpoint, host.cluster)) {
+    for host in fleet.hosts_allowed(query.endpoint) {
         if let Err(refusal) = judge.admit(host) {
             explanation.considered += 1;
             *explanation.refused.entry(refusal.filter()).or_default() += 1;

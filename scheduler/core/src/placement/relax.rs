@@ -75,8 +75,10 @@ pub fn smallest(
         !checks_failover || is_admitted_with_any_id(fleet, query)
     };
     let mut best: Option<(u64, Relaxation)> = None;
-    let mut cuts: Vec<ReducedDemand> =
-        fleet.hosts().flat_map(|host| reductions_for(fleet, host, &request)).collect();
+    let mut cuts: Vec<ReducedDemand> = fleet
+        .hosts_allowed(request.endpoint)
+        .flat_map(|host| reductions_for(fleet, host, &request))
+        .collect();
     // A stable sort keeps the result deterministic when costs are equal.
     cuts.sort_by_key(|(cost, ..)| *cost);
     let tried = cuts.into_iter().take(REDUCTIONS_TRIED);
@@ -145,7 +147,7 @@ fn offer(
 }
 
 fn fits(fleet: &Fleet, request: &AdmissionRequest<'_>) -> bool {
-    fleet.hosts().any(|host| fleet.admit(host, request).is_ok())
+    fleet.hosts_allowed(request.endpoint).any(|host| fleet.admit(host, request).is_ok())
 }
 
 /// Returns reduced versions of the request's demand that would fit on this host.
@@ -350,7 +352,7 @@ fn on_any_datastore(demand: &Demand) -> Option<Demand> {
 fn larger_quota(fleet: &Fleet, request: &AdmissionRequest<'_>) -> Option<Relaxation> {
     let unlimited = AdmissionRequest { endpoint: EndpointId::SYSTEM, ..*request };
     let mut least: Option<(u64, Relaxation)> = None;
-    for host in fleet.hosts() {
+    for host in fleet.hosts_allowed(request.endpoint) {
         let Err(PlacementRefusal::QuotaExceeded { what, limit, used, needed }) =
             quota(fleet, host, request)
         else {
@@ -412,7 +414,9 @@ pub(super) fn fits_without_admission(fleet: &Fleet, request: &AdmissionRequest<'
     let fleet = &fleet.without_failover_hosts();
     let active = Filter::ALL.iter().zip(FILTERS).filter(|(name, _)| **name != Filter::Admission);
     let filters: Vec<_> = active.map(|(_, filter)| filter).collect();
-    fleet.hosts().any(|host| filters.iter().all(|filter| filter(fleet, host, request).is_ok()))
+    fleet
+        .hosts_allowed(request.endpoint)
+        .any(|host| filters.iter().all(|filter| filter(fleet, host, request).is_ok()))
 }
 
 type DomainAndCluster<'a> = (&'a [(String, String)], berth_model::ClusterId);
@@ -432,7 +436,7 @@ fn one_more_host(
     let mut tried: BTreeMap<DomainAndCluster<'_>, HostId> = BTreeMap::new();
     // For each (fault domain, cluster) pair, find the largest host. The simulated additional host
     // is a copy of it.
-    for host in fleet.hosts() {
+    for host in fleet.hosts_allowed(request.endpoint) {
         let place = (host.facts.supply.domain.as_slice(), host.cluster);
         let size = |id: HostId| {
             fleet.host(id).map(|host| (host.facts.capacity.memory, host.facts.capacity.cpu))

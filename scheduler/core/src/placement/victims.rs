@@ -61,7 +61,7 @@ pub fn displace(fleet: &Fleet, query: &PlacementQuery<'_>) -> Option<(Placement,
     let reservations = fleet.reservations_by_host();
     let mut found: Vec<(PreemptionCost, &Host, Vec<Victim>)> = Vec::new();
     let mut victims_max = VICTIMS_MAX;
-    for host in fleet.hosts().filter(|host| preempts(fleet, host)) {
+    for host in fleet.hosts_allowed(query.endpoint).filter(|host| preempts(fleet, host)) {
         let Err(refusal) = fleet.admit(host, &query.admission_request(&matched)) else { continue };
         if refusal.filter() != Filter::Capacity {
             continue;

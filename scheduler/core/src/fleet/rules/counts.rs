@@ -134,7 +134,7 @@ impl Fleet {
     pub(in super::super) fn recount(&mut self, rule: &Arc<Rule>) {
         self.forget_counts(rule.id);
         if rule.spec.kind.scope().is_some() {
-            self.count_all(|_, labels, owner| {
+            self.count_all(rule.meta.endpoint, |_, labels, owner| {
                 let applies =
                     rule.meta.endpoint == EndpointId::SYSTEM || rule.meta.endpoint == owner;
                 let rule_match = if applies { RuleMatch::of(rule, labels) } else { None };
@@ -162,23 +162,24 @@ impl Fleet {
         if self.rules.rules.is_empty() {
             return;
         }
-        self.count_all(|fleet, labels, owner| fleet.matched(owner, labels));
+        self.count_all(EndpointId::SYSTEM, |fleet, labels, owner| fleet.matched(owner, labels));
     }
 
+    /// Counts the container VMs under `endpoint`, and all reservations.
     fn count_all(
         &mut self,
+        endpoint: EndpointId,
         matched: impl Fn(&Fleet, &BTreeMap<String, String>, EndpointId) -> MatchedRules,
     ) {
-        let containers = self.containers.clone();
-        for vm in containers.values() {
+        let before = self.clone();
+        for vm in before.containers_under(endpoint) {
             let matched = matched(self, vm.labels(), vm.endpoint());
             if let Some((host, _)) = vm.state.charged() {
                 self.count_on_host(&matched, host, Way::In);
             }
             self.count_on_datastores(&matched, &datastores_of_vm(vm), Way::In);
         }
-        let reservations = self.reservations.clone();
-        for reservation in reservations.values() {
+        for reservation in before.reservations() {
             let (labels, owner) = (&reservation.wish.labels, reservation.meta.endpoint);
             let matched = matched(self, labels, owner);
             self.count_on_host(&matched, reservation.place.host, Way::In);
