@@ -8,9 +8,9 @@ use super::PlacementIndex;
 use super::direct::Scorer;
 use super::shape::{RequestShape, TAKES_DISK};
 use super::tree::REFUSED;
-use crate::placement::{LoadBasis, PlacementQuery};
-use berth_model::{Admission, Bytes};
-use std::collections::BTreeMap;
+use crate::placement::{Delta, LoadBasis, PlacementQuery};
+use berth_model::{Admission, Bytes, Quota, Usage};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Number of placements between two checks for cancellation.
 const CHECK_INTERVAL: usize = 256;
@@ -45,16 +45,52 @@ impl PlacementIndex {
     }
 
     /// Sums the room of all hosts. Returns `None` if one placement can affect another in other ways
-    /// than through its host's CPU and memory and the space of its datastores.
+    /// than through its host's CPU and memory, the space of its datastores and its quota.
     pub(crate) fn sum_room(&mut self, query: &PlacementQuery<'_>) -> Option<u64> {
         self.refresh();
+        let mut overheads = BTreeSet::new();
+        let room = self.room_on_hosts(query, &mut overheads)?;
+        Some(room.min(self.room_in_quota(query, &overheads)?))
+    }
+
+    /// Returns how many requests the endpoint's quota allows, or `None` if that depends on which of
+    /// the hosts' memory `overheads` they get.
+    fn room_in_quota(
+        &self,
+        query: &PlacementQuery<'_>,
+        overheads: &BTreeSet<Bytes>,
+    ) -> Option<u64> {
+        let Some(endpoint) = self.fleet.endpoint(query.endpoint) else { return Some(u64::MAX) };
+        let Quota { cpu, memory, disk, containers, .. } = endpoint.quota;
+        if memory.is_some() && overheads.len() > 1 {
+            return None;
+        }
+        let charge = query.demand.charge(overheads.first().copied().unwrap_or(Bytes::ZERO));
+        let new = u64::from(!matches!(query.delta, Delta::Placed(_)));
+        let pending = self.tickets.usage.get(&query.endpoint).copied().unwrap_or_default();
+        let fit = |limit: Option<u64>, used: fn(&Usage) -> u64, each: u64| {
+            let used = used(&self.fleet.usage(query.endpoint)).saturating_add(used(&pending));
+            limit?.saturating_sub(used).checked_div(each)
+        };
+        let rooms = [
+            fit(cpu.map(|it| it.0), |used| used.cpu.0, charge.cpu.0),
+            fit(memory.map(|it| it.0), |used| used.memory.0, charge.memory.0),
+            fit(disk.map(|it| it.0), |used| used.disk.0, new * query.demand.disk_total().0),
+            fit(containers.map(u64::from), |used| used.containers.into(), new),
+        ];
+        Some(rooms.into_iter().flatten().min().unwrap_or(u64::MAX))
+    }
+
+    /// Like `sum_room`, but ignores the quota. Collects the memory overheads of the hosts with room.
+    fn room_on_hosts(
+        &mut self,
+        query: &PlacementQuery<'_>,
+        overheads: &mut BTreeSet<Bytes>,
+    ) -> Option<u64> {
         let matched = self.matched(query);
         let (fleet, dense) = (&*self.fleet, &self.dense);
         let shape = RequestShape::of(query, &matched, false);
-        let has_quota =
-            fleet.endpoint(query.endpoint).is_some_and(|it| it.quota != Default::default());
-        if has_quota
-            || query.load != LoadBasis::Now
+        if query.load != LoadBasis::Now
             || query.instead_of.is_some()
             || shape.assigns_per_host
             || shape.needs_more_than_cpu_and_memory()
@@ -81,6 +117,7 @@ impl PlacementIndex {
             if policy.admission != Admission::Off {
                 return None;
             }
+            overheads.insert(row.overhead);
             let charge = shape.charge(row.overhead);
             let fit = |limit: u64, used: u64, each| (limit - used.min(limit)).checked_div(each);
             let cpu = fit(row.limit.cpu.0, row.charged.cpu.0, charge.cpu.0);
