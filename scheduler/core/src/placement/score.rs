@@ -100,6 +100,26 @@ impl Score {
         Score { rule_penalty: 0, strategy: rank, first: first.min(FIRST_MAX), load }
     }
 
+    /// Whether the key of [`Score::of`] is certainly above `key`. Much cheaper than the score, because
+    /// it does not divide. Only the strategy `Spread` has such a bound.
+    #[inline]
+    pub fn exceeds(rank: StrategyRank, fill: &HostFill, charge: Resources, key: u64) -> bool {
+        let HostFill { limit, charged, placed } = *fill;
+        if rank != StrategyRank::Spread {
+            return false;
+        }
+        let first = placed.min(FIRST_MAX);
+        let unloaded = Score { rule_penalty: 0, strategy: rank, first, load: 0 }.key();
+        let Some(load_max) = key.checked_sub(unloaded) else { return true };
+        let is_above = |used: u64, more: u64, all: u64| {
+            u128::from(used.saturating_add(more)) * u128::from(ONE)
+                >= u128::from(load_max + 1) * u128::from(all)
+        };
+        load_max < ONE
+            && (is_above(charged.cpu.0, charge.cpu.0, limit.cpu.0)
+                || is_above(charged.memory.0, charge.memory.0, limit.memory.0))
+    }
+
     /// Packs the score into a word with the same ordering. Always below `u64::MAX`, which means
     /// refused.
     #[inline]
@@ -212,6 +232,21 @@ mod tests {
             let rule_penalty = (a.rule_penalty + more).min(PENALTY_MAX);
             prop_assert_eq!(worse(a.key(), more), Score { rule_penalty, ..a }.key());
             prop_assert!(worse(a.key(), more) < u64::MAX);
+        }
+
+        #[test]
+        fn spread_score_exceeds_exactly_the_lower_keys(
+            [limit, charged, charge] in [(0..40_u64, 0..40_u64), (0..20, 0..20), (0..9, 0..9)],
+            placed in 0..3_u32,
+            distance in 0..200_000_u64,
+        ) {
+            let [limit, charged, charge] = [limit, charged, charge]
+                .map(|(cpu, memory)| Resources { cpu: MilliCpus(cpu), memory: Bytes(memory) });
+            let (rank, fill) = (StrategyRank::Spread, HostFill { limit, charged, placed });
+            let key = Score::of(rank, &Guide::best_fit(), &fill, charge).key();
+            let exceeds = |other| Score::exceeds(rank, &fill, charge, other);
+            prop_assert!(exceeds(key - 1) && exceeds(key - 1 - distance));
+            prop_assert!(!exceeds(key) && !exceeds(key + distance) && !exceeds(u64::MAX));
         }
     }
 

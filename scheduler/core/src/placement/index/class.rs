@@ -14,7 +14,7 @@ use super::tree::{MinTree, REFUSED};
 use crate::fleet::Fleet;
 use crate::fleet::rules::MatchedRules;
 use crate::placement::PlacementQuery;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Number of hosts whose rows are prefetched together before their scores are recomputed.
 const BATCH_LEN: usize = 32;
@@ -187,6 +187,8 @@ pub struct ShapeClasses {
     by_hash: BTreeMap<u64, Vec<u32>>,
     latest: usize,
     clock: u64,
+    /// Hashes of the latest shapes that the full cache did not admit.
+    missed: BTreeSet<u64>,
 }
 
 impl ShapeClasses {
@@ -231,6 +233,18 @@ impl ShapeClasses {
         needs_datastore: bool,
     ) -> bool {
         self.all.len() >= CLASSES_MAX && self.lookup(query, matched, needs_datastore).is_none()
+    }
+
+    /// Whether a start of this shape should use a class. The full cache admits a shape only when it
+    /// recurs, because building a class costs many times more than one decision without it.
+    pub fn admits(&mut self, query: &PlacementQuery<'_>, matched: &MatchedRules) -> bool {
+        if !self.would_evict(query, matched, false) {
+            return true;
+        }
+        if self.missed.len() >= CLASSES_MAX {
+            self.missed.clear();
+        }
+        !self.missed.insert(RequestShape::hash_of(query, matched))
     }
 
     fn lookup(

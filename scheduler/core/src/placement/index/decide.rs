@@ -136,8 +136,9 @@ impl PlacementIndex {
         matched: &MatchedRules,
     ) -> Option<(usize, Option<usize>)> {
         let bound = self.fleet.admission_bound(&query.admission_request(matched), query.within);
-        let candidates =
-            self.is_direct(&bound, query, matched, false).then(|| self.dense.leaves_in(&bound));
+        let is_direct =
+            self.is_direct(&bound, query, matched, false) || !self.classes.admits(query, matched);
+        let candidates = is_direct.then(|| self.dense.leaves_in(&bound));
         let class =
             if candidates.is_some() { None } else { Some(self.classes.of(query, matched, false)) };
         if let Some(class) = class {

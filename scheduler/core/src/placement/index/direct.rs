@@ -1,13 +1,14 @@
 //! Decisions that check the candidate hosts one by one, for a request that may use only a small part
-//! of the cell. A [`ShapeClass`](super::class::ShapeClass) would score every host for it.
+//! of the cell or has a rare shape. A [`ShapeClass`](super::class::ShapeClass) would score every host
+//! for it.
 
 use super::checks::{FinalCheck, HostChecks};
 use super::dense::Dense;
 use super::shape::{RequestShape, TAKES_DISK};
 use super::stores;
 use super::tree::{REFUSED, SearchFilter};
-use crate::fleet::Fleet;
-use crate::placement::score::{DatastoreScore, worse};
+use crate::fleet::{Fleet, visit};
+use crate::placement::score::{DatastoreScore, Score, worse};
 use berth_model::DatastoreId;
 use std::cell::OnceCell;
 use std::cmp::Reverse;
@@ -48,6 +49,15 @@ impl<'a> Scorer<'a> {
         self.shape.demands(self.fleet, self.dense, leaf)
     }
 
+    /// Whether the host certainly has a higher key. Reads only its `HotRow`.
+    #[inline]
+    fn is_worse_than(&self, leaf: usize, key: u64) -> bool {
+        visit();
+        let Scorer { dense, shape, .. } = *self;
+        let (fill, charge) = (dense.fill(leaf), shape.charge(dense.rows[leaf].overhead));
+        dense.policy(leaf).is_some_and(|it| Score::exceeds(it.rank, &fill, charge, key))
+    }
+
     /// Returns the key and leaf of the best host.
     pub fn best_host<L: FinalCheck>(
         &self,
@@ -56,6 +66,10 @@ impl<'a> Scorer<'a> {
     ) -> Option<(u64, usize)> {
         let mut best = (REFUSED, 0);
         for leaf in leaves {
+            // Of two equal keys, the lower leaf wins.
+            if self.is_worse_than(leaf, best.0.saturating_sub(u64::from(leaf > best.1))) {
+                continue;
+            }
             let key = self.key(leaf);
             if (key, leaf) < best
                 && self.is_demanded(leaf)
