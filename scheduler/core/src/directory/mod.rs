@@ -25,7 +25,9 @@ use berth_model::network::{
     ADDRESS_RANGES_LABEL, AddressRangesUpdate, DirectoryUpdate, HostAddresses, Neighbour,
     PortTarget, VXLAN_LABEL,
 };
-use berth_model::{ClusterId, Host, HostId, HostPort, Network, NetworkId, SwitchAddress};
+use berth_model::{
+    ClusterId, ContainerVm, Host, HostId, HostPort, Network, NetworkId, SwitchAddress,
+};
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,6 +44,8 @@ pub struct SentDirectory {
     cluster: Option<ClusterId>,
     /// Each host of the cluster serves only the published ports of its own container VMs.
     alone: bool,
+    /// The log index of the fleet, and the networks of the container VMs that were placed on the host.
+    placed: (u64, Arc<BTreeSet<NetworkId>>),
     /// The networks that the host's container VMs are attached to.
     networks: BTreeMap<NetworkId, (Arc<Network>, Members)>,
     /// The ports that all clusters serve, and the other ports of the host's cluster.
@@ -66,7 +70,7 @@ pub fn directory_for(
     host: HostId,
     sent: &mut Option<SentDirectory>,
 ) -> Option<DirectoryUpdate> {
-    let now = SentDirectory::of(fleet, fleet.host(host)?);
+    let now = SentDirectory::of(fleet, fleet.host(host)?, sent.as_ref());
     let before = sent.take().filter(|sent| (sent.cluster, sent.alone) == (now.cluster, now.alone));
     let (whole, before) = (before.is_none(), before.unwrap_or_default());
     let update = DirectoryUpdate {
@@ -92,9 +96,13 @@ pub fn ranges_for(directory: &SentDirectory, sent: &mut SentRanges) -> Option<Ad
 }
 
 impl SentDirectory {
-    fn of(fleet: &Fleet, host: &Host) -> SentDirectory {
+    fn of(fleet: &Fleet, host: &Host, before: Option<&SentDirectory>) -> SentDirectory {
         let (index, labels) = (fleet.directory_index(), &host.facts.labels);
-        let networks = networks_on(fleet, host.id);
+        // Most updates concern other hosts' VMs, and reading the host's own is the costliest part.
+        let known = before.map(|it| &it.placed).filter(|it| fleet.last_change_of(host.id) < it.0);
+        let read = || Arc::new(fleet.placed_on(host.id).flat_map(networks_of).collect());
+        let placed = known.map_or_else(read, |(_, ids)| Arc::clone(ids));
+        let networks = networks_on(fleet, host.id, &placed);
         let has_guests = !networks.is_empty();
         let mut peers = port_peers(fleet, host.cluster);
         if index.switches.get(&host.cluster).is_none_or(|own| own.len() <= SMALL_CLUSTER_MAX)
@@ -119,6 +127,7 @@ impl SentDirectory {
         SentDirectory {
             cluster: Some(host.cluster),
             alone: fleet.cluster(host.cluster).is_some_and(|it| it.serves_ports_where_it_runs()),
+            placed: (fleet.index(), placed),
             networks,
             ports: [None, Some(host.cluster)].map(served),
             peers: peers.collect(),
@@ -169,14 +178,19 @@ fn clusters_in<'a>(
     clusters
 }
 
-fn networks_on(fleet: &Fleet, host: HostId) -> BTreeMap<NetworkId, (Arc<Network>, Members)> {
+fn networks_of(vm: &ContainerVm) -> impl Iterator<Item = NetworkId> {
+    let nics = vm.spec.network.attachments().into_iter().flat_map(|attachments| &attachments.nics);
+    nics.map(|nic| nic.network).chain(vm.spec.storage_nics().map(|nic| nic.network))
+}
+
+/// Returns the networks `placed` and those of the VMs that migrate to the host, with their members.
+fn networks_on(
+    fleet: &Fleet,
+    host: HostId,
+    placed: &BTreeSet<NetworkId>,
+) -> BTreeMap<NetworkId, (Arc<Network>, Members)> {
     let incoming = fleet.migrations_to(host).filter_map(|one| fleet.container(one.container));
-    let here = fleet.placed_on(host).chain(incoming);
-    let networks = here.flat_map(|vm| {
-        let nics =
-            vm.spec.network.attachments().into_iter().flat_map(|attachments| &attachments.nics);
-        nics.map(|nic| nic.network).chain(vm.spec.storage_nics().map(|nic| nic.network))
-    });
+    let networks = placed.iter().copied().chain(incoming.flat_map(networks_of));
     let with_members = |id| {
         let members = fleet.directory_index().members.get(&id).cloned().unwrap_or_default();
         Some((id, (Arc::clone(fleet.shared_network(id)?), members)))
