@@ -179,6 +179,7 @@ impl Fleet {
     }
 
     fn container_in(&mut self, index: u64, vm: &ContainerVm, before: Option<&ContainerVm>) {
+        self.availability.note_change(vm.id);
         self.account_container(vm, before, Way::In);
         self.index_container(index, vm, before);
         if !before.is_some_and(|before| has_same_leases(before, vm)) {
@@ -191,6 +192,9 @@ impl Fleet {
     }
 
     fn container_out(&mut self, index: u64, vm: &ContainerVm, after: Option<&ContainerVm>) {
+        if after.is_none() {
+            self.availability.note_change(vm.id);
+        }
         if let Some(id) = vm.reservation {
             self.claim(id, vm.id, Way::Out);
         }

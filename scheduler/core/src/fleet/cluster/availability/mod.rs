@@ -54,6 +54,9 @@ pub(in crate::fleet) struct Availability {
     derived: AvailabilityIndexes,
     /// Log index of the last change to an incident, an HA circuit breaker or an HA policy.
     changed: u64,
+    /// The VMs with an unfinished failover whose record or incident has changed since `recover`
+    /// examined them. The recovery state of the others is current.
+    unexamined: OrdSet<ContainerId>,
 }
 
 /// The part of the availability state that snapshots store.
@@ -93,7 +96,8 @@ impl Availability {
         stored.policies.iter().for_each(|entry| derived.hash.add(hash::auxiliary_entry(&entry)));
         stored.brakes.iter().for_each(|entry| derived.hash.add(hash::auxiliary_entry(&entry)));
         stored.leftovers.iter().for_each(|entry| derived.hash.add(hash::auxiliary_entry(&entry)));
-        Availability { stored, derived, changed: 0 }
+        let unexamined = derived.open.keys().copied().collect();
+        Availability { stored, derived, changed: 0, unexamined }
     }
 
     pub fn for_snapshot(&self) -> StoredAvailability {
@@ -122,11 +126,20 @@ impl Availability {
         Err(format!("incidents are indexed as {:?}, and are {fresh:?}", self.derived))
     }
 
+    /// Records that a container VM was changed, added or removed.
+    pub fn note_change(&mut self, id: ContainerId) {
+        if self.derived.open.contains_key(&id) {
+            self.unexamined.insert(id);
+        }
+    }
+
     fn put_incident(&mut self, index: u64, incident: Incident) {
         if let Some(before) = self.stored.incidents.get(&incident.number) {
             self.derived.take(before);
         }
         self.derived.add(&incident);
+        let open = incident.casualties.iter().filter(|(_, one)| one.fate.is_open());
+        self.unexamined.extend(open.map(|(id, _)| *id));
         self.stored.incidents.insert(incident.number, Arc::new(incident));
         self.changed = index;
         while self.derived.closed.len() > CLOSED_MAX
@@ -239,7 +252,7 @@ impl Fleet {
         if *self.availability_policy(cluster) == policy {
             return Ok(Change::Nothing);
         }
-        let Availability { stored, derived, changed } = &mut self.availability;
+        let Availability { stored, derived, changed, .. } = &mut self.availability;
         put(&mut stored.policies, &mut derived.hash, cluster, Some(Arc::new(policy)));
         *changed = at.index;
         // Update the cluster's modification index, so that conditional updates detect the policy

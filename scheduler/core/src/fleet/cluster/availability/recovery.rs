@@ -60,9 +60,12 @@ impl Fleet {
         if self.availability.derived.open.is_empty() || self.roll_call.is_some() {
             return;
         }
-        for id in self.availability.derived.open.clone().keys() {
-            if let Some(fate) = self.next_fate(*id) {
-                self.set_fate(at, *id, fate);
+        let unexamined = std::mem::take(&mut self.availability.unexamined);
+        let is_current = |id| unexamined.contains(id) || self.next_fate(*id).is_none();
+        debug_assert!(self.availability.derived.open.keys().all(is_current));
+        for id in unexamined {
+            if let Some(fate) = self.next_fate(id) {
+                self.set_fate(at, id, fate);
             }
         }
         for (id, due) in self.next_restarts() {
@@ -129,12 +132,17 @@ impl Fleet {
     /// Returns the VMs in the HA restart queue that may restart next, each with the time at which
     /// to start it.
     fn next_restarts(&self) -> Vec<(ContainerId, Timestamp)> {
+        let open = self.availability.derived.open.iter().filter_map(|(id, number)| {
+            let incident = self.incident(*number)?;
+            Some((*id, incident, incident.casualties.get(id)?))
+        });
+        let open: Vec<_> = open.collect();
+        if !open.iter().any(|(.., casualty)| casualty.fate == RecoveryState::Queued) {
+            return Vec::new();
+        }
         let (mut starts, mut queued) = (RestartsInFlight::default(), Vec::new());
-        for id in self.availability.derived.open.keys() {
-            let Some(((incident, casualty), vm)) = self.casualty(*id).zip(self.container(*id))
-            else {
-                continue;
-            };
+        for (id, incident, casualty) in open {
+            let Some(vm) = self.container(id) else { continue };
             match casualty.fate {
                 RecoveryState::Queued => queued.push((incident.cluster, vm)),
                 RecoveryState::Restarting { .. }
@@ -148,7 +156,9 @@ impl Fleet {
                 | RecoveryState::Ended => {}
             }
         }
-        queued.sort_by_key(|(_, vm)| (Reverse(vm.spec.demand.priority), vm.meta.created, vm.id));
+        queued.sort_by_cached_key(|(_, vm)| {
+            (Reverse(vm.spec.demand.priority), vm.meta.created, vm.id)
+        });
         let mut next_restarts = Vec::new();
         for (cluster, vm) in queued {
             if self.has_room(&starts, cluster, vm)
