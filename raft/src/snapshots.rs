@@ -236,7 +236,7 @@ fn read_from(
     if header.length.checked_add(length as u64) != Some(remaining) {
         return Err(damaged());
     }
-    let mut bytes = Vec::new();
+    let mut bytes = Vec::with_capacity(usize::try_from(header.length).unwrap_or(0));
     file.read_to_end(&mut bytes).map_err(failed("read", path))?;
     if bytes.len() as u64 != header.length || crc32fast::hash(&bytes) != header.crc32 {
         return Err(damaged());

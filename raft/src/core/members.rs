@@ -149,7 +149,7 @@ impl<M: StateMachine> Core<M> {
         if !next.learners.is_empty() {
             // Force a new snapshot. A new learner may need one to catch up, and it rejects any
             // snapshot whose membership does not include it.
-            self.progress.since_snapshot.entries = self.options.snapshot_every;
+            self.progress.since_snapshot.is_forced = true;
         }
         tracing::info!(
             index = next.at, voters = ?next.voters, learners = ?next.learners,

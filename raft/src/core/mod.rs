@@ -159,6 +159,8 @@ struct SinceSnapshot {
     ticks: u32,
     checked_bytes: u64,
     is_burst_over: bool,
+    /// Whether a snapshot is due regardless of the counts.
+    is_forced: bool,
 }
 
 /// Counters and flags that the Raft loop keeps between iterations.

@@ -20,6 +20,8 @@ const SNAPSHOT_AFTER_COMMANDS: u64 = 1 << 16;
 /// divided by this value. `SNAPSHOT_BYTES_PER_COMMAND` does the same for the number of commands.
 const SNAPSHOT_BYTES_PER_LOG_BYTE: u64 = 3;
 const SNAPSHOT_BYTES_PER_COMMAND: u64 = 512;
+/// For each this many bytes of the last snapshot, the next one waits for `snapshot_every` more entries.
+const SNAPSHOT_BYTES_PER_INTERVAL: u64 = 32 << 20;
 /// A snapshot also follows a burst of at least this many bytes, so that a restart does not replay it.
 /// The burst is over once `BURST_TICKS` add less than one part in `BURST_TAIL` to it.
 const BURST_BYTES: u64 = 2 << 20;
@@ -27,6 +29,15 @@ const BURST_TICKS: u32 = 40;
 const BURST_TAIL: u64 = 64;
 
 impl SinceSnapshot {
+    /// Whether the next snapshot is due, after one of `own` bytes.
+    fn is_due(&self, snapshot_every: u64, own: u64) -> bool {
+        self.is_forced
+            || self.is_burst_over
+            || self.entries >= snapshot_every.saturating_mul(1 + own / SNAPSHOT_BYTES_PER_INTERVAL)
+            || self.bytes >= SNAPSHOT_AFTER_BYTES.max(own / SNAPSHOT_BYTES_PER_LOG_BYTE)
+            || self.commands >= SNAPSHOT_AFTER_COMMANDS.max(own / SNAPSHOT_BYTES_PER_COMMAND)
+    }
+
     fn tick(&mut self) {
         self.ticks = (self.ticks + 1) % BURST_TICKS;
         if self.ticks == 0 {
@@ -49,11 +60,8 @@ impl<M: StateMachine> Core<M> {
     /// on a background thread.
     pub(super) fn maybe_snapshot(&mut self) {
         let progress = &self.progress;
-        let (since, own) = (progress.since_snapshot, progress.snapshot_bytes);
-        let due = since.entries >= self.options.snapshot_every
-            || since.is_burst_over
-            || since.bytes >= SNAPSHOT_AFTER_BYTES.max(own / SNAPSHOT_BYTES_PER_LOG_BYTE)
-            || since.commands >= SNAPSHOT_AFTER_COMMANDS.max(own / SNAPSHOT_BYTES_PER_COMMAND);
+        let due =
+            progress.since_snapshot.is_due(self.options.snapshot_every, progress.snapshot_bytes);
         if !due || progress.snapshot_task.is_some() || !self.members.is_confirmed() {
             return;
         }
@@ -255,6 +263,14 @@ mod tests {
             (0..BURST_TICKS).for_each(|_| since.tick());
             since.is_burst_over
         })
+    }
+
+    #[test]
+    fn large_snapshot_is_repeated_after_more_entries_unless_it_is_forced() {
+        let after = |entries| SinceSnapshot { entries, ..SinceSnapshot::default() };
+        assert_eq!([99, 100].map(|it| after(it).is_due(100, 1 << 20)), [false, true]);
+        assert_eq!([399, 400].map(|it| after(it).is_due(100, 100 << 20)), [false, true]);
+        assert!(SinceSnapshot { is_forced: true, ..after(1) }.is_due(100, 100 << 20));
     }
 
     #[test]

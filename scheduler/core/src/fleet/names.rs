@@ -86,11 +86,12 @@ impl Fleet {
         for datastore in self.datastores.values() {
             names.datastores.insert(datastore.name.clone(), datastore.id);
         }
-        for vm in self.containers.values() {
-            if !matches!(vm.state, VmState::Removing { .. }) {
-                names.containers.insert((vm.endpoint(), vm.name.clone()), vm.id);
-            }
-        }
+        let named = self.containers.values();
+        let named = named.filter(|vm| !matches!(vm.state, VmState::Removing { .. }));
+        let mut named: Vec<_> = named.map(|vm| ((vm.endpoint(), vm.name.clone()), vm.id)).collect();
+        // Sorting and then inserting is faster than inserting in the order of the ids.
+        named.sort_unstable();
+        names.containers.extend(named);
         for rule in self.rules.rules.values() {
             names.rules.insert((rule.meta.endpoint, rule.name.clone()), rule.id);
         }
