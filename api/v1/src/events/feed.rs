@@ -4,6 +4,7 @@ use super::id_of;
 use crate::errors::{Problem, ProblemKind};
 use crate::page::revision;
 use crate::show;
+use berth_model::revision::OpaqueRevision;
 use berth_model::view::{EventView, RevisionView};
 use berth_model::{EndpointId, Event, FleetEventKind, Subject};
 use berth_scheduler::Fleet;
@@ -74,7 +75,7 @@ pub fn page(
             break;
         }
         last = event.index;
-        page.events.push(event_view(fleet, event));
+        page.events.push(event_view(fleet, event, revision(fleet, event.index)));
     }
     Ok(page)
 }
@@ -89,7 +90,7 @@ pub fn last(
     let events = filter.events_after(fleet, after).map_err(|_| gone(COMPACTED))?;
     let found: Vec<&Event> = events.filter(|event| filter.matches(event)).collect();
     let newest = &found[found.len().saturating_sub(count)..];
-    let events = newest.iter().map(|event| event_view(fleet, event)).collect();
+    let events = newest.iter().map(|it| event_view(fleet, it, revision(fleet, it.index))).collect();
     Ok(EventPage { events, after: fleet.index().max(after), more: false })
 }
 
@@ -105,22 +106,22 @@ pub fn revisions(
     for event in events.filter(|event| filter.matches(event)) {
         match revisions.last_mut() {
             Some((index, view)) if *index == event.index => {
-                view.events.push(event_view(fleet, event))
+                view.events.push(event_view(fleet, event, view.revision.clone()))
             }
             Some(_) | None => {
                 if revisions.len() == limit {
                     break;
                 }
-                let events = vec![event_view(fleet, event)];
-                let view = RevisionView { revision: revision(fleet, event.index), events };
-                revisions.push((event.index, view));
+                let revision = revision(fleet, event.index);
+                let events = vec![event_view(fleet, event, revision.clone())];
+                revisions.push((event.index, RevisionView { revision, events }));
             }
         }
     }
     Ok(revisions)
 }
 
-fn event_view(fleet: &Fleet, event: &Event) -> EventView {
+fn event_view(fleet: &Fleet, event: &Event, revision: OpaqueRevision) -> EventView {
     let (what, phase) = match event.what {
         FleetEventKind::Created => ("created", None),
         FleetEventKind::Changed | FleetEventKind::Updated(_) => ("changed", None),
@@ -147,7 +148,7 @@ fn event_view(fleet: &Fleet, event: &Event) -> EventView {
     };
     let part = if let FleetEventKind::Updated(part) = event.what { Some(part) } else { None };
     EventView {
-        revision: revision(fleet, event.index),
+        revision,
         at_ms: event.at.0,
         endpoint: show::endpoint_name(fleet, event.endpoint),
         kind: event.subject.kind().to_owned(),
