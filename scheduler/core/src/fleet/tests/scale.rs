@@ -4,15 +4,17 @@
 use super::super::testing::*;
 use crate::directory::{SentDirectory, SentRanges, directory_for, hosts_concerned, ranges_for};
 use crate::fleet::{Fleet, count_visits};
-use crate::placement::{Guides, PlacementIndex, PlacementQuery, relocation, scan};
+use crate::mobility::{Leaving, drain_status};
+use crate::placement::{Guides, PlacementIndex, PlacementQuery, explain, relocation, scan};
 use crate::planner::{PlanOutcome, Planner};
 use crate::whatif::{self, Effort, WhatIfQuery, WhatIfResult};
 use berth_model::command::{NewRule, Planned};
+use berth_model::migration::{MIGRATES_LABEL, MIRRORS_LABEL};
 use berth_model::network::{ADDRESS_RANGES_LABEL, ADDRESSES_LABEL, SWITCH_LABEL};
 use berth_model::{
     Bytes, Change, ClusterId, ClusterPolicy, CommandBody, Demand, DiskDemand, EndpointId,
-    EndpointPolicy, HostId, MilliCpus, PlacementSpec, RuleId, RuleKind, RuleSpec, Scope, Strength,
-    SwitchAddress, Timestamp,
+    EndpointPolicy, Fact, HostId, MilliCpus, PlacementSpec, Quota, RuleId, RuleKind, RuleSpec,
+    Scope, Strength, SwitchAddress, Timestamp,
 };
 use berth_wire::codec;
 use std::cell::Cell as Counter;
@@ -71,6 +73,7 @@ impl Large {
                 "{SWITCH_LABEL}={switch},{ADDRESSES_LABEL}={address},{ADDRESS_RANGES_LABEL}=1"
             );
             facts.labels.extend(self::labels(&labels));
+            facts.labels.extend(self::labels(&format!("{MIGRATES_LABEL}=1,{MIRRORS_LABEL}=1")));
             let (host, facts) = (large_host_id(number), Box::new(facts));
             cell.apply(EndpointId::SYSTEM, CommandBody::HostSeen { host, facts });
         }
@@ -128,6 +131,13 @@ impl Large {
         self.apply(TENANT, CommandBody::StartContainer { id: vm_id(n) });
         self.plan();
         self.fleet.container(vm_id(n)).unwrap().state.charged().expect("a host").0
+    }
+
+    fn report_started(&mut self, n: u8, host: HostId) {
+        let (container, started_at) = (vm_id(n), self.fleet.time());
+        let epoch = self.fleet.container(container).unwrap().epoch;
+        let facts = vec![Fact::VmStarted { container, epoch, started_at }];
+        self.apply(EndpointId::SYSTEM, CommandBody::Observe { host, facts });
     }
 
     fn serving(&self) -> usize {
@@ -204,6 +214,92 @@ fn scan_reads_only_the_hosts_of_the_endpoints_clusters() {
         };
         count_visits(|| decide().unwrap()).1
     });
+}
+
+#[test]
+fn explaining_a_refusal_reads_only_the_hosts_of_the_endpoints_clusters() {
+    assert_constant(Layout::Listed, |cell| {
+        let (demand, labels) = (Demand { cpu: MilliCpus(1 << 30), ..demand() }, BTreeMap::new());
+        let query = PlacementQuery::run(TENANT, &demand, &labels, None);
+        let (explanation, visits) = count_visits(|| explain(&cell.fleet, &query, 8));
+        assert_eq!(explanation.considered, 2 * CLUSTER_HOSTS);
+        assert!(explanation.relaxation.is_some());
+        visits
+    });
+}
+
+#[test]
+fn creating_a_rule_reads_only_the_vms_of_its_endpoint() {
+    let mut cell = Large::new(CLUSTER_HOSTS, Layout::Unlisted);
+    let mut visits = Vec::new();
+    for n in 1..=2 {
+        cell.run(n, false);
+        let apart =
+            || rule(10 + n, "app=web", RuleKind::Apart { scope: Scope::Host, unless_same: None });
+        visits.push(count_visits(|| cell.apply(ENDPOINT, apart())).1);
+        cell.fleet.check_invariants().unwrap();
+    }
+    assert_eq!(visits[0], visits[1]);
+}
+
+#[test]
+fn draining_a_cluster_reads_the_same_number_of_records_and_prefers_an_empty_cluster() {
+    for layout in [Layout::Listed, Layout::Unlisted] {
+        assert_constant(layout, |mut cell| {
+            let host = cell.run(1, false);
+            let other = cell.run_as("app=other", Some(large_host_id(4 * CLUSTER_HOSTS)), 2, false);
+            cell.report_started(1, host);
+            let cluster_of = |fleet: &Fleet, host| fleet.host(host).unwrap().cluster;
+            let cluster = cluster_of(&cell.fleet, host);
+            let drain = CommandBody::DrainCluster { cluster, to: None, move_pinned: false };
+            cell.apply(EndpointId::SYSTEM, drain);
+            let fleet = &cell.fleet;
+            let (status, visits) =
+                count_visits(|| drain_status(fleet, host, fleet.time()).unwrap());
+            let (_, Leaving::Next(next)) = &status.left[0] else { panic!("{status:?}") };
+            assert_ne!(cluster_of(fleet, next.to), cluster);
+            assert!(
+                layout == Layout::Listed || cluster_of(fleet, next.to) != cluster_of(fleet, other)
+            );
+            visits
+        });
+    }
+}
+
+#[test]
+fn rare_sizes_are_placed_like_the_scan_once_the_cache_of_shapes_is_full() {
+    let cell = Large::new(2 * CLUSTER_HOSTS, Layout::Unlisted);
+    let (mut index, labels) = (PlacementIndex::new(Arc::clone(&cell.fleet)), BTreeMap::new());
+    for cpu in (1..=300).chain([299, 299, 1]) {
+        let demand = Demand { cpu: MilliCpus(cpu), memory: Bytes::mib(1), ..demand() };
+        let query = PlacementQuery::run(TENANT, &demand, &labels, None);
+        let place = index.decide(&query).unwrap();
+        if cpu > 250 || cpu == 1 {
+            assert_eq!(index.decide_among(&query, |_| true).as_ref(), Some(&place), "{cpu}");
+        }
+        if cpu % 4 == 0 {
+            let _ = index.take(&query, &place);
+        }
+    }
+}
+
+#[test]
+fn directory_update_does_not_read_the_unchanged_vms_of_a_host() {
+    let mut cell = Large::new(CLUSTER_HOSTS, Layout::Unlisted);
+    let (host, mut sent) = (cell.run(1, false), None);
+    cell.run(2, false);
+    directory_for(&cell.fleet, host, &mut sent);
+    for n in 3..=5 {
+        cell.run_as("app=other", Some(host), n, false);
+    }
+    cell.run(6, false);
+    let mut update = |fleet: &Fleet| count_visits(|| directory_for(fleet, host, &mut sent));
+    let (first, visits) = update(&cell.fleet);
+    assert_eq!(first.unwrap().neighbours.len(), 4);
+    cell.run(7, false);
+    let (second, fewer) = update(&cell.fleet);
+    assert_eq!(second.unwrap().neighbours.len(), 1);
+    assert!(fewer + 4 + 3 <= visits, "{visits}, then {fewer}");
 }
 
 #[test]
@@ -295,15 +391,26 @@ fn capacity_of(cpu: u64) -> WhatIfQuery {
 
 #[test]
 fn capacity_reads_the_same_number_of_records_however_many_vms_fit() {
-    let cell = Large::new(SIZES[0], Layout::Unlisted);
+    let mut cell = Large::new(SIZES[0], Layout::Unlisted);
+    let quota = Quota { cpu: Some(MilliCpus(400_000)), ..Quota::default() };
+    let limit = CommandBody::ConfigureEndpoint { id: TENANT, defaults: Default::default(), quota };
+    let unlimited = Large::new(SIZES[0], Layout::Unlisted);
+    cell.apply(EndpointId::SYSTEM, limit);
+    assert_eq!(capacities_with_equal_visits(&cell), [100, 800]);
+    let [few, many] = capacities_with_equal_visits(&unlimited);
+    assert!(few > 100 && many >= 2 * few, "{few} {many}");
+}
+
+/// Returns how many large and how many small VMs fit.
+fn capacities_with_equal_visits(cell: &Large) -> [u64; 2] {
     let [few, many] =
         [4000, 500].map(|cpu| count_visits(|| whatif::answer(&cell.fleet, &capacity_of(cpu))));
     let now = |result: &WhatIfResult| match result {
         WhatIfResult::Capacity(capacity) => capacity.now,
         WhatIfResult::Moves(moves) => panic!("{moves:?}"),
     };
-    assert!(now(&many.0) >= 2 * now(&few.0), "{few:?} {many:?}");
     assert_eq!(many.1, few.1);
+    [now(&few.0), now(&many.0)]
 }
 
 #[test]
