@@ -144,7 +144,7 @@ pub async fn start(
         options.fence_commands,
         SessionThreads::new(sessions.iter().map(Arbiter::handle).collect()),
     );
-    let deferred_index = dispatcher.deferred_index.clone();
+
     let dispatcher = Dispatcher::start_in_arbiter(&dispatching.handle(), |_| dispatcher);
 
     let context = NodeSessionContext {
@@ -154,7 +154,6 @@ pub async fn start(
         dispatcher: dispatcher.clone(),
         usage_reports,
         silent_after: options.silent_after,
-        deferred_index,
     };
     let listener_context = ListenerContext { tls: tls.clone(), session: context };
     let handles = sessions.iter().map(Arbiter::handle).collect();

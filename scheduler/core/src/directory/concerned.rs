@@ -10,18 +10,9 @@ use std::sync::Arc;
 /// `seen`. Does not cover hosts that joined or left a network: their changed assignments reveal
 /// those.
 pub fn hosts_concerned(fleet: &Fleet, seen: &mut NetworkLocations) -> BTreeSet<HostId> {
-    hosts_concerned_up_to(fleet, seen, usize::MAX).unwrap_or_default()
-}
-
-/// Like [`hosts_concerned`], but returns `None` instead of more than `max` hosts.
-pub fn hosts_concerned_up_to(
-    fleet: &Fleet,
-    seen: &mut NetworkLocations,
-    max: usize,
-) -> Option<BTreeSet<HostId>> {
     let before = std::mem::replace(seen, fleet.network_locations());
     if changes(&before.addresses, &seen.addresses).next().is_some() {
-        return (fleet.hosts().len() <= max).then(|| fleet.hosts().map(|host| host.id).collect());
+        return fleet.hosts().map(|host| host.id).collect();
     }
     let clusters = affected_clusters(fleet, &before, seen);
     let members = clusters.into_iter().flat_map(|cluster| fleet.hosts_of(cluster));
@@ -33,14 +24,7 @@ pub fn hosts_concerned_up_to(
         let target = fleet.migration_of(vm.id).map(|migration| migration.to);
         vm.state.charged().map(|(host, _)| host).into_iter().chain(target)
     });
-    let mut hosts = BTreeSet::new();
-    for host in members.map(|host| host.id).chain(vm_hosts) {
-        hosts.insert(host);
-        if hosts.len() > max {
-            return None;
-        }
-    }
-    Some(hosts)
+    members.map(|host| host.id).chain(vm_hosts).collect()
 }
 
 /// Returns the clusters whose published ports or peer switches have changed.

@@ -18,7 +18,7 @@ mod concerned;
 #[cfg(test)]
 mod tests;
 
-pub use concerned::{hosts_concerned, hosts_concerned_up_to};
+pub use concerned::hosts_concerned;
 
 use crate::fleet::{Fleet, Members, PublishedPorts, ServingClusters, Switches, visit};
 use berth_model::network::{

@@ -33,13 +33,13 @@ use berth_model::command::{CommandBody, Principal};
 use berth_model::session::Schedulers;
 use berth_model::{HostId, HostState, Timestamp};
 use berth_raft::ReplicaId;
-use berth_scheduler_core::directory::hosts_concerned_up_to;
+use berth_scheduler_core::directory::hosts_concerned;
 use berth_scheduler_core::fleet::{Fleet, NetworkLocations};
 use berth_scheduler_core::liveness::Liveness;
 use detection_driver::DetectionDriver;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 pub(super) const TICK: Duration = Duration::from_millis(250);
@@ -82,8 +82,7 @@ pub(super) struct Dispatcher {
     networks: NetworkLocations,
     /// Number of sessions that may be notified of network changes now.
     directory_budget: usize,
-    /// See [`super::node_session::NodeSessionContext::deferred_index`].
-    pub deferred_index: Arc<AtomicU64>,
+
     /// The scheduler list that was last announced to the nodes.
     announced_schedulers: Option<Schedulers>,
     /// Timestamp of the newest command applied in this leadership term, and the local instant at
@@ -102,12 +101,15 @@ pub(super) struct Dispatcher {
 struct SessionEntry {
     number: u64,
     address: Addr<NodeSession>,
+    is_directory_deferred: Arc<AtomicBool>,
 }
 
 /// Asks the dispatcher to accept a new session with the node on `host`.
 pub(super) struct Admit {
     pub host: HostId,
     pub address: Addr<NodeSession>,
+    /// Makes the session send its network changes with the next heartbeat.
+    pub is_directory_deferred: Arc<AtomicBool>,
 }
 
 /// The response to a node's request for a session.
@@ -169,7 +171,7 @@ impl Dispatcher {
             stale_directories: BTreeSet::new(),
             networks: NetworkLocations::default(),
             directory_budget: DIRECTORY_BURST,
-            deferred_index: Arc::default(),
+
             announced_schedulers: None,
             last_timestamp: None,
             expiring: false,
@@ -282,12 +284,15 @@ impl Dispatcher {
     fn sync_networks(&mut self, context: &mut Context<Self>) {
         if self.leadership.is_ours() {
             let fleet = self.fleet();
-            let budget = DIRECTORY_BURST.min(self.directory_budget + DIRECTORY_RATE);
-            let hosts = hosts_concerned_up_to(&fleet, &mut self.networks, budget);
-            self.directory_budget = budget - hosts.as_ref().map_or(0, BTreeSet::len);
-            match hosts {
-                Some(hosts) => self.stale_directories.extend(hosts),
-                None => self.deferred_index.store(fleet.index(), Ordering::Relaxed),
+            self.directory_budget = DIRECTORY_BURST.min(self.directory_budget + DIRECTORY_RATE);
+            let hosts = hosts_concerned(&fleet, &mut self.networks);
+            if let Some(left) = self.directory_budget.checked_sub(hosts.len()) {
+                self.directory_budget = left;
+                self.stale_directories.extend(hosts);
+            } else {
+                for session in hosts.iter().filter_map(|host| self.sessions.get(host)) {
+                    session.is_directory_deferred.store(true, Ordering::Release);
+                }
             }
             self.refresh_stale();
         }
@@ -432,7 +437,8 @@ impl Handler<Admit> for Dispatcher {
         }
         self.last_session_number += 1;
         let (host, number) = (admit.host, self.last_session_number);
-        let session = SessionEntry { number, address: admit.address };
+        let Admit { address, is_directory_deferred, .. } = admit;
+        let session = SessionEntry { number, address, is_directory_deferred };
         if let Some(before) = self.sessions.insert(host, session) {
             self.mailbox.post(&before.address, EndSession::Replaced);
         }

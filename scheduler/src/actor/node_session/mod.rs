@@ -43,7 +43,7 @@ use berth_wire::link::{Link, LinkError, LinkReceiver, LinkSender};
 use futures_util::stream;
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
@@ -62,8 +62,6 @@ pub(super) struct NodeSessionContext {
     pub dispatcher: Addr<Dispatcher>,
     pub usage_reports: tokio::sync::mpsc::Sender<HostUsageReport>,
     pub silent_after: Duration,
-    /// The log index of the latest network change that sessions send with their next heartbeat.
-    pub deferred_index: Arc<AtomicU64>,
 }
 
 pub(super) struct NodeSession {
@@ -82,8 +80,8 @@ pub(super) struct NodeSession {
     /// The network directory that was last sent to the node.
     directory: Option<SentDirectory>,
     ranges: SentRanges,
-    /// The log index of the fleet from which `directory` was computed.
-    directory_index: u64,
+    /// Set by the dispatcher if a network change is to be sent with the next heartbeat.
+    is_directory_deferred: Arc<AtomicBool>,
     /// The scheduler list that was last sent to the node.
     sent_schedulers: Option<Schedulers>,
     /// Other hosts' datastore leases that this node must read as a witness, to detect host
@@ -152,7 +150,7 @@ impl NodeSession {
             sent: None,
             directory: None,
             ranges: SentRanges::default(),
-            directory_index: 0,
+            is_directory_deferred: Arc::default(),
             sent_schedulers: None,
             watched: Vec::new(),
             watch: None,
@@ -166,7 +164,8 @@ impl NodeSession {
     }
 
     fn request_admission(&mut self, context: &mut Context<Self>) {
-        let admit = Admit { host: self.host, address: context.address() };
+        let is_directory_deferred = Arc::clone(&self.is_directory_deferred);
+        let admit = Admit { host: self.host, address: context.address(), is_directory_deferred };
         let admission = self.shared.dispatcher.send(admit);
         context.wait(admission.into_actor(self).map(|admission, actor, context| match admission {
             Ok(SessionAdmission::Admitted { number, leader_since }) => {

@@ -102,7 +102,7 @@ impl NodeSession {
 
     /// Sends the changes to the host's networks that the dispatcher has left to the heartbeats.
     pub(super) fn send_deferred_directory(&mut self, context: &mut Context<Self>) {
-        if self.directory_index < self.shared.deferred_index.load(Ordering::Relaxed) {
+        if self.is_directory_deferred.swap(false, Ordering::Acquire) {
             self.refresh_directory(context);
         }
     }
@@ -129,7 +129,7 @@ impl NodeSession {
         for (permit, message) in permits.zip(messages.into_iter().flatten()) {
             permit.send(message);
         }
-        self.directory_index = fleet.index();
+
         true
     }
 
