@@ -159,9 +159,10 @@ impl Fleet {
         queued.sort_by_cached_key(|(_, vm)| {
             (Reverse(vm.spec.demand.priority), vm.meta.created, vm.id)
         });
-        let mut next_restarts = Vec::new();
+        let (mut next_restarts, mut hosts) = (Vec::new(), BTreeMap::new());
         for (cluster, vm) in queued {
-            if self.has_room(&starts, cluster, vm)
+            let hosts = *hosts.entry(cluster).or_insert_with(|| self.restart_hosts(cluster));
+            if self.has_room(&starts, (cluster, hosts), vm)
                 && let Some(due) = self.ready_at(vm)
             {
                 if due <= self.time {
@@ -180,10 +181,16 @@ impl Fleet {
         matches!(vm.state, VmState::Waiting { refused: None, .. })
     }
 
-    fn has_room(&self, starts: &RestartsInFlight, cluster: ClusterId, vm: &ContainerVm) -> bool {
+    /// `hosts` is the result of [`Self::restart_hosts`].
+    fn has_room(
+        &self,
+        starts: &RestartsInFlight,
+        (cluster, hosts): (ClusterId, u32),
+        vm: &ContainerVm,
+    ) -> bool {
         let Some((count, highest)) = starts.in_clusters.get(&cluster) else { return true };
         let policy = self.availability_policy(cluster);
-        let limit = policy.restarts_per_host.saturating_mul(self.restart_hosts(cluster));
+        let limit = policy.restarts_per_host.saturating_mul(hosts);
         let is_free = |datastore: &DatastoreId| {
             starts
                 .on_datastores
