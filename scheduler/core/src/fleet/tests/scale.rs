@@ -267,13 +267,31 @@ fn draining_a_cluster_reads_the_same_number_of_records_and_prefers_an_empty_clus
 }
 
 #[test]
+fn cluster_drain_moves_a_rack_group_however_many_racks_its_endpoint_may_not_use() {
+    let mut cell = Large::new(SIZES[0], Layout::Unlisted);
+    cell.list_clusters(&[12, 13]);
+    let together = RuleKind::Together { scope: Scope::Domain("rack".to_owned()) };
+    cell.apply(TENANT, rule(3, "app=db", together));
+    let [host, _] = [1, 2].map(|n| {
+        let host = cell.run_as("app=db", None, n, false);
+        cell.report_started(n, host);
+        host
+    });
+    let cluster = cell.fleet.host(host).unwrap().cluster;
+    let drain = CommandBody::DrainCluster { cluster, to: None, move_pinned: false };
+    cell.apply(EndpointId::SYSTEM, drain);
+    let status = drain_status(&cell.fleet, host, cell.fleet.time()).unwrap();
+    assert!(matches!(status.left[0], (_, Leaving::Next(_))), "{status:?}");
+}
+
+#[test]
 fn rare_sizes_are_placed_like_the_scan_once_the_cache_of_shapes_is_full() {
     let cell = Large::new(2 * CLUSTER_HOSTS, Layout::Unlisted);
     let (mut index, labels) = (PlacementIndex::new(Arc::clone(&cell.fleet)), BTreeMap::new());
     for cpu in (1..=300).chain([299, 299, 1]) {
-        let demand = Demand { cpu: MilliCpus(cpu), memory: Bytes::mib(1), ..demand() };
+        let demand = Demand { cpu: MilliCpus(cpu), disk: Bytes::ZERO, ..demand() };
         let query = PlacementQuery::run(TENANT, &demand, &labels, None);
-        let place = index.decide(&query).unwrap();
+        let place = index.decide(&query).unwrap_or_else(|| panic!("no host for {cpu}"));
         if cpu > 250 || cpu == 1 {
             assert_eq!(index.decide_among(&query, |_| true).as_ref(), Some(&place), "{cpu}");
         }
@@ -287,19 +305,19 @@ fn rare_sizes_are_placed_like_the_scan_once_the_cache_of_shapes_is_full() {
 fn directory_update_does_not_read_the_unchanged_vms_of_a_host() {
     let mut cell = Large::new(CLUSTER_HOSTS, Layout::Unlisted);
     let (host, mut sent) = (cell.run(1, false), None);
-    cell.run(2, false);
     directory_for(&cell.fleet, host, &mut sent);
-    for n in 3..=5 {
+    for n in 2..=3 {
         cell.run_as("app=other", Some(host), n, false);
     }
-    cell.run(6, false);
+    cell.run(4, false);
     let mut update = |fleet: &Fleet| count_visits(|| directory_for(fleet, host, &mut sent));
     let (first, visits) = update(&cell.fleet);
-    assert_eq!(first.unwrap().neighbours.len(), 4);
-    cell.run(7, false);
+    assert_eq!(first.unwrap().neighbours.len(), 3);
+    cell.run(5, false);
     let (second, fewer) = update(&cell.fleet);
     assert_eq!(second.unwrap().neighbours.len(), 1);
-    assert!(fewer + 4 + 3 <= visits, "{visits}, then {fewer}");
+    // The first update also read two more members, and the host's three VMs.
+    assert!(fewer + 2 + 3 <= visits, "{visits}, then {fewer}");
 }
 
 #[test]
