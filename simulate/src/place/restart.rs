@@ -6,6 +6,7 @@
 //! the restart ends when it has applied everything that it had applied before the kill.
 
 use super::cell::Cell;
+use super::http::servers::wait_until;
 use super::load::LoadResult;
 use super::orders::{ReplicaCommand, ReplicaResponse};
 use super::phases::wait_until_ready;
@@ -42,6 +43,7 @@ async fn steps(options: Options, rounds: u32, cell: &mut Cell) -> Result<BenchRe
         let killed = leader;
         let index = cell.check(killed, 0).await?.index;
         let other = cell.ids().into_iter().find(|id| *id != killed).ok_or(PlaceError::NoLeader)?;
+        let (lost, all) = (cell.tally.lost.get(), cell.tally.sessions.get());
         let started = clock::now();
         cell.kill(killed).await?;
         cell.order(other, &ReplicaCommand::Insist { number: vms + round }).await?;
@@ -50,7 +52,9 @@ async fn steps(options: Options, rounds: u32, cell: &mut Cell) -> Result<BenchRe
         // would compete with the replica for CPU, which they could not do if it had its own
         // machine.
         leader = leader_known_to(cell, other).await?;
-        cell.order(leader, &ReplicaCommand::AwaitHosts(u64::from(hosts))).await?;
+        let tally = &cell.tally;
+        let are_back = async || tally.lost.get() >= lost + all && tally.sessions.get() == all;
+        wait_until(are_back, "not all hosts have reconnected").await?;
         let started = clock::now();
         cell.restart(killed)?;
         cell.order(killed, &ReplicaCommand::Applied { index }).await?;

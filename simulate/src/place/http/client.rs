@@ -11,6 +11,9 @@ use std::time::Duration;
 
 /// Request timeout, far longer than any request that succeeds.
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// Well below the five seconds after which a scheduler closes an idle connection. A request that is
+/// sent just then would fail.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The largest page size that the API allows.
 const PAGE_SIZE: u32 = 1000;
 /// Maximum number of bytes of an error response to include in a message.
@@ -47,6 +50,7 @@ impl Client {
             .http1_only()
             .tcp_nodelay(true)
             .timeout(TIMEOUT)
+            .pool_idle_timeout(IDLE_TIMEOUT)
             .build()
             .map_err(|error| PlaceError::Http(error.to_string()))?;
         Ok(Client { http, server: format!("http://{server}") })

@@ -12,7 +12,7 @@ mod etcd;
 pub mod fleet;
 mod grpc;
 mod load_generator;
-mod servers;
+pub(super) mod servers;
 pub mod tenants;
 pub mod workload;
 
