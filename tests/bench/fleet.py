@@ -37,15 +37,7 @@ def placement(setup: Setup) -> Blocks:
 
 
 def fleet(setup: Setup) -> Blocks:
-    return {"fleet": with_tenants(setup, 1000)}
-
-
-def large_fleet(setup: Setup) -> Blocks:
-    return {"large-fleet": with_tenants(setup, 10_000)}
-
-
-def with_tenants(setup: Setup, hosts: int) -> str:
-    cell = measure(setup, hosts, hosts // 100, 10 * hosts, hosts // 10)
+    cells = {hosts: measure(setup, hosts, hosts // 100, 10 * hosts, hosts // 10) for hosts in (1000, 10_000)}
     rows = {
         "Container VMs brought to running, per second": RATE,
         "p99 of a create while filling, ms": ("fill", "p99_ms"),
@@ -63,4 +55,16 @@ def with_tenants(setup: Setup, hosts: int) -> str:
         "Killed leader: MiB to nodes": ("kill leader", "mib_to_nodes"),
         "Restart of that replica, s": ("restart replica", "seconds"),
     }
-    return table(["Figure", f"{hosts:,} hosts"], ([title, cell[key]] for title, key in rows.items()))
+    small, large = (text(cell[RATE]) for cell in cells.values())
+    return {"fleet": table(["Figure", *(f"{hosts:,} hosts" for hosts in cells)],
+                           ([title, *(cell[key] for cell in cells.values())] for title, key in rows.items())),
+            "headline-fleet": lines(["The same with tenants, networks, ports, volumes and rules",
+                                     f"{small} and {large} a second", ""])}
+
+
+def restart(setup: Setup) -> Blocks:
+    figures = setup.bench("restart", "--hosts=1000", "--vms=100000", "--rounds=3", f"--directory={setup.work}")
+    columns = {"Snapshot, MiB": ("snapshot", "size"), "Decoding it, ms": ("snapshot", "decode_ms"),
+               "Failover, ms": ("failover", "median"), "Restart, ms": ("restart", "median"),
+               "Worst restart, ms": ("restart", "worst")}
+    return {"restart": table(list(columns), [[figures[key] for key in columns.values()]])}

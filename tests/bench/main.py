@@ -19,7 +19,7 @@ import ceiling
 import commands
 import endpoints
 import pages
-from fleet import fleet, large_fleet, placement
+from fleet import fleet, placement, restart
 from harness import Figures, Setup, daemon, medians, run
 from migration import migration
 from pages import Blocks, lines, table, text
@@ -111,8 +111,8 @@ def packing(setup: Setup) -> Blocks:
                               "Hosts saved / moves: 1 %", "2 %", "5 %", "10 %"], rows)}
 
 
-DOCUMENTED = {part.__name__: part for part in (docker, network, migration, storage, placement, fleet, packing)}
-PARTS = DOCUMENTED | {part.__name__: part for part in (disks, decisions, large_fleet)}
+DOCUMENTED = {part.__name__: part for part in (docker, network, migration, storage, placement, fleet, restart, packing)}
+PARTS = DOCUMENTED | {part.__name__: part for part in (disks, decisions)}
 
 
 def describe(berth: Path, rounds: int, seconds: int) -> str:
@@ -147,7 +147,7 @@ def measure_part(name: str, options: argparse.Namespace) -> Blocks:
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="cargo xtask bench", description=__doc__)
-    parser.add_argument("parts", nargs="*", metavar="PART", help=f"{', '.join(PARTS)}; default: all but the last three")
+    parser.add_argument("parts", nargs="*", metavar="PART", help=f"{', '.join(PARTS)}; default: all but the last two")
     parser.add_argument("--write", action="store_true", help="put the results into the README and docs/performance.md")
     parser.add_argument("--resume", action="store_true", help="keep the results of parts that finished with the same binary")
     parser.add_argument("--seconds", type=int, default=3, help="duration of each qperf and fio test; default 3")

@@ -10,6 +10,8 @@ from harness import Setup, run, wait_until
 from pages import Blocks, lines, table, text
 
 PORT = 6379
+DRIVERS = {"`kernel`": ["--network-driver=kernel"], "`kernel`, VXLAN": ["--network-driver=kernel", "--vxlan=4789"],
+           "`switch`": ["--network-driver=switch"]}
 MIGRATIONS_EACH_WAY = 3
 # Each client asks whether the key `stop` exists, and repeats that after this time until it does.
 SLEEP_SECONDS = 0.01
@@ -27,16 +29,16 @@ done; echo $longest"""
 def migration(setup: Setup) -> Blocks:
     rows: list[list[str | float]] = []
     outages, headlines = {}, []
-    for driver in "kernel", "switch":
-        with endpoints.cell(setup, "redis", "--hosts=3", "--ports-at-hosts", f"--network-driver={driver}") as state:
+    for driver, options in DRIVERS.items():
+        with endpoints.cell(setup, "redis", "--hosts=3", "--ports-at-hosts", *options) as state:
             address = start_containers(setup)
             _, *idle = measure(setup, address, None)
             samples = [measure(setup, address, host) for host in ["h2", "h1"] * MIGRATIONS_EACH_WAY]
             outages[driver] = outage(setup, address, state)
         downtimes, *waits = zip(*samples, strict=True)
         for client, before, during in zip(["container on a third host", "published port"], idle, waits, strict=True):
-            rows.append([f"`{driver}`", client, median(downtimes), max(downtimes), median(during), max(during), before])
-        if driver == "kernel":
+            rows.append([driver, client, median(downtimes), max(downtimes), median(during), max(during), before])
+        if driver == "`kernel`":
             headlines = [["Longest wait of a Redis client in a live migration",
                           f"{text(median(waits[0]))} ms, at worst {text(max(waits[0]))}",
                           f"The VM is paused for {text(median(downtimes))} ms"],
@@ -44,7 +46,7 @@ def migration(setup: Setup) -> Blocks:
     columns = ["Driver", "Client", "Reported downtime ms, median", "Worst", "Longest wait ms, median", "Worst",
                "Longest wait without a migration"]
     return {"migration": table(columns, rows), "headline-migration": lines(*headlines),
-            "failover": table(["Driver", "Answers again after, s"], ([f"`{name}`", it] for name, it in outages.items()))}
+            "failover": table(["Driver", "Answers again after, s"], outages.items())}
 
 
 def outage(setup: Setup, address: str, state: str) -> float:
