@@ -108,7 +108,7 @@ async fn change(
     // because a client that is refused a permit assumes that its request changed nothing.
     let _permit = call.api.query_permit().await?;
     write.submit(&call.api, EndpointId::SYSTEM, "drain cluster", command).await?;
-    call.unless_client_leaves(left(call, newest(&call.api), cluster)).await
+    left(call, newest(&call.api), cluster).await
 }
 
 async fn left(call: &Call, fleet: Arc<Fleet>, id: ClusterId) -> Result<HttpResponse, Problem> {
