@@ -20,7 +20,7 @@ pub struct Liveness {
     now: u64,
     /// Tick of the last heartbeat from each connected host.
     last_heartbeat: BTreeMap<HostId, u64>,
-    /// The hosts that have sent no heartbeat since the election, and the number of those that have.
+    /// The hosts that have sent no heartbeat since the election, and the count of reconnected hosts.
     awaited: BTreeSet<HostId>,
     reconnected: usize,
 }

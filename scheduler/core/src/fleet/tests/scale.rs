@@ -269,7 +269,7 @@ fn draining_a_cluster_reads_the_same_number_of_records_and_prefers_an_empty_clus
 #[test]
 fn cluster_drain_moves_a_rack_group_however_many_racks_its_endpoint_may_not_use() {
     let mut cell = Large::new(SIZES[0], Layout::Unlisted);
-    cell.list_clusters(&[12, 13]);
+    cell.list_clusters(&[12]);
     let together = RuleKind::Together { scope: Scope::Domain("rack".to_owned()) };
     cell.apply(TENANT, rule(3, "app=db", together));
     let [host, _] = [1, 2].map(|n| {
@@ -277,6 +277,7 @@ fn cluster_drain_moves_a_rack_group_however_many_racks_its_endpoint_may_not_use(
         cell.report_started(n, host);
         host
     });
+    cell.list_clusters(&[12, 13]);
     let cluster = cell.fleet.host(host).unwrap().cluster;
     let drain = CommandBody::DrainCluster { cluster, to: None, move_pinned: false };
     cell.apply(EndpointId::SYSTEM, drain);

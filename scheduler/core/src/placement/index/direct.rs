@@ -66,7 +66,7 @@ impl<'a> Scorer<'a> {
     ) -> Option<(u64, usize)> {
         let mut best = (REFUSED, 0);
         for leaf in leaves {
-            // Of two equal keys, the lower leaf wins.
+            // The lower leaf wins a tie.
             if self.is_worse_than(leaf, best.0.saturating_sub(u64::from(leaf > best.1))) {
                 continue;
             }
