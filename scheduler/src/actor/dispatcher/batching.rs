@@ -3,6 +3,7 @@
 //! An update costs the leader and the node about the same whether it has one change or ten. In a
 //! burst, changes are therefore batched until the next tick, or until the log is quiet.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// Number of assignment updates per dispatcher tick that are sent to nodes immediately. Further
@@ -36,9 +37,59 @@ impl Batching {
     }
 }
 
+/// The updates that a session owes its node. The dispatcher and the session share this.
+#[derive(Debug, Default)]
+pub struct DueUpdates {
+    is_refresh_queued: AtomicBool,
+    is_directory_deferred: AtomicBool,
+}
+
+impl DueUpdates {
+    /// Calls `post` unless the session's mailbox has a refresh already, and returns whether it has one
+    /// now. A session handles its whole mailbox before its node's reports, so repeated refreshes would
+    /// delay a busy leader's sessions more with every round.
+    pub fn queue_refresh(&self, post: impl FnOnce() -> bool) -> bool {
+        let is_queued = self.is_refresh_queued.swap(true, Ordering::AcqRel) || post();
+        if !is_queued {
+            self.is_refresh_queued.store(false, Ordering::Release);
+        }
+        is_queued
+    }
+
+    /// The session calls this before it reads the fleet for a refresh.
+    pub fn begin_refresh(&self) {
+        self.is_refresh_queued.swap(false, Ordering::AcqRel);
+    }
+
+    /// Makes the session send its network changes with the next heartbeat.
+    pub fn defer_directory(&self) {
+        self.is_directory_deferred.store(true, Ordering::Release);
+    }
+
+    pub fn take_deferred_directory(&self) -> bool {
+        self.is_directory_deferred.swap(false, Ordering::Acquire)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn session_has_at_most_one_queued_refresh_and_a_failed_post_is_repeated() {
+        let due = DueUpdates::default();
+        let queue = |is_accepted| {
+            let mut was_posted = false;
+            let is_queued = due.queue_refresh(|| {
+                was_posted = true;
+                is_accepted
+            });
+            (was_posted, is_queued)
+        };
+        assert_eq!([false, true, true].map(queue), [(true, false), (true, true), (false, true)]);
+        due.begin_refresh();
+        assert_eq!(queue(true), (true, true));
+    }
 
     #[test]
     fn assignment_updates_are_delayed_only_in_burst_and_released_together() {

@@ -14,6 +14,7 @@ mod batching;
 mod detection_driver;
 
 pub(super) use backlog::SessionThreads;
+pub(super) use batching::DueUpdates;
 pub(super) use detection_driver::LeasesObserved;
 
 use super::clock::{self, millis};
@@ -39,7 +40,6 @@ use berth_scheduler_core::liveness::Liveness;
 use detection_driver::DetectionDriver;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 pub(super) const TICK: Duration = Duration::from_millis(250);
@@ -101,15 +101,14 @@ pub(super) struct Dispatcher {
 struct SessionEntry {
     number: u64,
     address: Addr<NodeSession>,
-    is_directory_deferred: Arc<AtomicBool>,
+    due: Arc<DueUpdates>,
 }
 
 /// Asks the dispatcher to accept a new session with the node on `host`.
 pub(super) struct Admit {
     pub host: HostId,
     pub address: Addr<NodeSession>,
-    /// Makes the session send its network changes with the next heartbeat.
-    pub is_directory_deferred: Arc<AtomicBool>,
+    pub due: Arc<DueUpdates>,
 }
 
 /// The response to a node's request for a session.
@@ -253,7 +252,10 @@ impl Dispatcher {
     fn refresh_stale(&mut self) {
         let (sessions, mailbox) = (&self.sessions, &self.mailbox);
         let still_pending = |host: &HostId, refresh: Refresh| match sessions.get(host) {
-            Some(session) => !mailbox.post(&session.address, refresh),
+            Some(SessionEntry { address, due, .. }) => !match refresh {
+                Refresh::All => due.queue_refresh(|| mailbox.post(address, refresh)),
+                Refresh::Directory => mailbox.post(address, refresh),
+            },
             None => false,
         };
         if self.batching.admits(self.stale.len()) {
@@ -291,7 +293,7 @@ impl Dispatcher {
                 self.stale_directories.extend(hosts);
             } else {
                 for session in hosts.iter().filter_map(|host| self.sessions.get(host)) {
-                    session.is_directory_deferred.store(true, Ordering::Release);
+                    session.due.defer_directory();
                 }
             }
             self.refresh_stale();
@@ -437,8 +439,8 @@ impl Handler<Admit> for Dispatcher {
         }
         self.last_session_number += 1;
         let (host, number) = (admit.host, self.last_session_number);
-        let Admit { address, is_directory_deferred, .. } = admit;
-        let session = SessionEntry { number, address, is_directory_deferred };
+        let Admit { address, due, .. } = admit;
+        let session = SessionEntry { number, address, due };
         if let Some(before) = self.sessions.insert(host, session) {
             self.mailbox.post(&before.address, EndSession::Replaced);
         }

@@ -21,7 +21,7 @@
 mod inbound;
 mod outbound;
 
-use super::dispatcher::{Admit, Dispatcher, SessionAdmission, SessionEnded};
+use super::dispatcher::{Admit, Dispatcher, DueUpdates, SessionAdmission, SessionEnded};
 use super::machine::PublishedState;
 use super::mailbox::{Mailbox, Posted};
 use super::mover::HostUsageReport;
@@ -43,7 +43,6 @@ use berth_wire::link::{Link, LinkError, LinkReceiver, LinkSender};
 use futures_util::stream;
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
@@ -80,8 +79,7 @@ pub(super) struct NodeSession {
     /// The network directory that was last sent to the node.
     directory: Option<SentDirectory>,
     ranges: SentRanges,
-    /// Set by the dispatcher if a network change is to be sent with the next heartbeat.
-    is_directory_deferred: Arc<AtomicBool>,
+    due: Arc<DueUpdates>,
     /// The scheduler list that was last sent to the node.
     sent_schedulers: Option<Schedulers>,
     /// Other hosts' datastore leases that this node must read as a witness, to detect host
@@ -150,7 +148,7 @@ impl NodeSession {
             sent: None,
             directory: None,
             ranges: SentRanges::default(),
-            is_directory_deferred: Arc::default(),
+            due: Arc::default(),
             sent_schedulers: None,
             watched: Vec::new(),
             watch: None,
@@ -164,8 +162,8 @@ impl NodeSession {
     }
 
     fn request_admission(&mut self, context: &mut Context<Self>) {
-        let is_directory_deferred = Arc::clone(&self.is_directory_deferred);
-        let admit = Admit { host: self.host, address: context.address(), is_directory_deferred };
+        let due = Arc::clone(&self.due);
+        let admit = Admit { host: self.host, address: context.address(), due };
         let admission = self.shared.dispatcher.send(admit);
         context.wait(admission.into_actor(self).map(|admission, actor, context| match admission {
             Ok(SessionAdmission::Admitted { number, leader_since }) => {
@@ -295,7 +293,10 @@ impl Handler<Posted<Refresh>> for NodeSession {
 
     fn handle(&mut self, posted: Posted<Refresh>, context: &mut Self::Context) {
         match posted.message {
-            Refresh::All => self.refresh(context),
+            Refresh::All => {
+                self.due.begin_refresh();
+                self.refresh(context);
+            }
             Refresh::Directory => self.refresh_directory(context),
         }
     }

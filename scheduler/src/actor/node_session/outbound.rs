@@ -11,7 +11,6 @@ use berth_scheduler_core::detection::watch_for;
 use berth_scheduler_core::directory::{directory_for, ranges_for};
 use berth_wire::codec;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::mpsc::error::TrySendError;
 
@@ -102,7 +101,7 @@ impl NodeSession {
 
     /// Sends the changes to the host's networks that the dispatcher has left to the heartbeats.
     pub(super) fn send_deferred_directory(&mut self, context: &mut Context<Self>) {
-        if self.is_directory_deferred.swap(false, Ordering::Acquire) {
+        if self.due.take_deferred_directory() {
             self.refresh_directory(context);
         }
     }
