@@ -144,7 +144,6 @@ pub async fn start(
         options.fence_commands,
         SessionThreads::new(sessions.iter().map(Arbiter::handle).collect()),
     );
-
     let dispatcher = Dispatcher::start_in_arbiter(&dispatching.handle(), |_| dispatcher);
 
     let context = NodeSessionContext {

@@ -82,7 +82,6 @@ pub(super) struct Dispatcher {
     networks: NetworkLocations,
     /// Number of sessions that may be notified of network changes now.
     directory_budget: usize,
-
     /// The scheduler list that was last announced to the nodes.
     announced_schedulers: Option<Schedulers>,
     /// Timestamp of the newest command applied in this leadership term, and the local instant at
@@ -170,7 +169,6 @@ impl Dispatcher {
             stale_directories: BTreeSet::new(),
             networks: NetworkLocations::default(),
             directory_budget: DIRECTORY_BURST,
-
             announced_schedulers: None,
             last_timestamp: None,
             expiring: false,
