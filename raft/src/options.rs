@@ -32,7 +32,7 @@ pub struct Options {
     pub in_flight_limit: usize,
     /// Maximum size of a command, in bytes.
     pub command_limit: usize,
-    /// Number of applied entries between snapshots. A snapshot of 32 MiB or more multiplies it.
+    /// Number of applied entries between snapshots. It is added again for every 32 MiB of the last snapshot.
     pub snapshot_every: u64,
     /// Number of log entries before a snapshot that compaction keeps for slightly lagging
     /// followers. Only entries that are still in the in-memory cache are kept for this purpose.

@@ -8,7 +8,6 @@ use berth_api_operations::translate::container::DRIVER;
 use berth_api_operations::translate::version::{API_VERSION, API_VERSION_MIN, ENGINE_VERSION};
 use berth_api_operations::translate::{time, volume};
 use berth_api_operations::{View, clock};
-
 use berth_model::rejection::QuotaKind;
 use berth_model::{ClusterId, Endpoint, Host, HostFacts, HostState, VmState};
 use berth_scheduler::Fleet;

@@ -20,7 +20,7 @@ const SNAPSHOT_AFTER_COMMANDS: u64 = 1 << 16;
 /// divided by this value. `SNAPSHOT_BYTES_PER_COMMAND` does the same for the number of commands.
 const SNAPSHOT_BYTES_PER_LOG_BYTE: u64 = 3;
 const SNAPSHOT_BYTES_PER_COMMAND: u64 = 512;
-/// For each this many bytes of the last snapshot, the next one waits for `snapshot_every` more entries.
+/// `snapshot_every` is multiplied by one plus the last snapshot's size divided by this value.
 const SNAPSHOT_BYTES_PER_INTERVAL: u64 = 32 << 20;
 /// A snapshot also follows a burst of at least this many bytes, so that a restart does not replay it.
 /// The burst is over once `BURST_TICKS` add less than one part in `BURST_TAIL` to it.

@@ -297,7 +297,8 @@ fn rare_sizes_are_placed_like_the_scan_once_the_cache_of_shapes_is_full() {
             assert_eq!(index.decide_among(&query, |_| true).as_ref(), Some(&place), "{cpu}");
         }
         if cpu % 4 == 0 {
-            let _ = index.take(&query, &place);
+            // The ticket is never settled, so the hosts' loads come to differ.
+            let _ticket = index.take(&query, &place);
         }
     }
 }

@@ -11,7 +11,8 @@
 //!   [`layout`].
 //! - [`shape`], [`class`]: equivalent requests share a tree of scores. A query first applies the
 //!   changes since the last query of its shape, so an unused shape costs nothing.
-//! - [`direct`]: a request that may use only a few clusters checks their hosts without a tree.
+//! - [`direct`]: a request that may use only a few clusters, or has a rare shape, checks hosts without
+//!   a tree.
 //! - [`checks`]: conditions that depend on counts (rules, quotas, failover capacity) are checked
 //!   during the branch-and-bound search. The checks are exact and can prune a whole fault domain.
 //! - [`failover_capacity`](super::failover_capacity): restart plans and slots, checked last and
