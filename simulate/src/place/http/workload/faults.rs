@@ -7,7 +7,7 @@ use super::{Fleet, Mark};
 use crate::report::BenchReport;
 use crate::synthetic::{RACK_HOSTS, cluster_name};
 use berth_model::HostId;
-use berth_model::view::OverviewView;
+use berth_model::view::{ClusterDrainView, OverviewView};
 use reqwest::Method;
 use serde_json::json;
 
@@ -42,7 +42,12 @@ async fn drain_cluster(fleet: &Fleet, report: &mut BenchReport) -> Result<(), Pl
     let mark = fleet.mark();
     send(post("drain").json(&json!({"move_pinned": true}))).await?;
     while let before @ 1.. = left() {
-        wait_until(async || left() < before, "the drain makes no progress").await?;
+        if wait_until(async || left() < before, "").await.is_err() {
+            let status =
+                send(fleet.api.request(Method::GET, &format!("/v1/clusters/{name}/drain"))).await?;
+            let first = parse::<ClusterDrainView>(&status)?.left.into_iter().next();
+            return Err(PlaceError::Stopped(format!("the drain makes no progress: {first:?}")));
+        }
     }
     fleet.wait_until_all_run().await?;
     recovered(fleet, report, "drain cluster", &mark).await?;

@@ -136,7 +136,10 @@ impl Fleet {
             return Err(PlaceError::SmallClusters(PROJECT_SIZE));
         }
         let fill = Permille(if tenants > 0 { 400 } else { 700 });
-        let synthetic = SyntheticCell::new(hosts, vms, fill, 1).with_clusters(clusters).equipped();
+        // Hosts that fit only two large VMs fragment, so that a drain can find no host for one.
+        let sized_for = if tenants > 0 { vms.max(hosts.saturating_mul(10)) } else { vms };
+        let synthetic =
+            SyntheticCell::new(hosts, sized_for, fill, 1).with_clusters(clusters).equipped();
         let cell = Options {
             hosts,
             vms: vms.max(2),
