@@ -19,7 +19,7 @@ mod cell;
 use berth_api::v1::Limits;
 use berth_model::auth::token::Joiner;
 use berth_model::command::{CommandBody, NewToken, Principal};
-use berth_model::view::bounds;
+use berth_model::view::{HostPhase, bounds};
 use berth_model::volume::{DEFAULT_STORE, StorePlace};
 use berth_model::{
     Bytes, ContainerVm, Credential, DatastoreId, Demand, EndpointId, Grant, HostFacts, HostState,
@@ -105,6 +105,25 @@ async fn create_example_objects(cell: &Cell, size: Size) {
     create_reservations(cell).await;
     set_up_migrations(cell, size).await;
     lose_hosts(cell, size).await;
+    start_rolling_maintenance(cell, size).await;
+}
+
+/// The maintenance of the cluster `rolling` has drained its only host. That of `rolled` has ended.
+async fn start_rolling_maintenance(cell: &Cell, size: Size) {
+    for name in ["rolling", "rolled"] {
+        post(cell, "/v1/clusters", json!({"name": name})).await;
+    }
+    let (name, cluster) = ("drained".to_owned(), "rolling".to_owned());
+    cell.join(HostFacts { name, cluster, ..facts(HOSTS + 6, size) }).await;
+    for name in ["rolling", "rolled"] {
+        post(cell, &format!("/v1/clusters/{name}/rolling-maintenance"), json!({})).await;
+    }
+    cell.until(|fleet| {
+        let rolling =
+            fleet.cluster_named("rolling").and_then(|it| fleet.rolling_maintenance(it.id));
+        rolling.is_some_and(|it| it.hosts[0].phase == HostPhase::Drained)
+    })
+    .await;
 }
 
 async fn post(cell: &Cell, path: &str, body: Value) {

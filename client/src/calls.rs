@@ -4,7 +4,7 @@ use crate::options::{ListQuery, WriteOptions, segment};
 use crate::view::{
     CapacityRequest, CapacityView, CellView, CertificateRequest, CertificateView,
     ClusterPolicyView, ClusterRequest, ClusterView, ContainerVmRequest, ContainerVmView,
-    DatastoreChange, DatastoreView, DockerSettings, EndpointPatch, EndpointRequest,
+    DatastoreChange, DatastoreView, DiskLimitsView, DockerSettings, EndpointPatch, EndpointRequest,
     EndpointSettings, EndpointView, HostPatch, HostView, ImageView, JoinRequest, JoinedView,
     ListView, NetworkView, NewTokenView, PolicyRequest, RevocationRequest, RevocationView,
     RevocationsView, StopRequest, TokenRequest, TokenView, TrialView, WhatIfRequest, WhatIfView,
@@ -64,6 +64,17 @@ impl Client {
         &self,
         cluster: &str,
         request: &PolicyRequest,
+        options: &WriteOptions,
+    ) -> Result<ClusterPolicyView, ClientError> {
+        let path = format!("/v1/policies/{}", segment(cluster));
+        self.write(Method::PUT, &path, options, Some(request)).await
+    }
+
+    /// Like [`Self::set_policy`], with all settings.
+    pub async fn set_policy_with(
+        &self,
+        cluster: &str,
+        request: &crate::view::PolicyOptions,
         options: &WriteOptions,
     ) -> Result<ClusterPolicyView, ClientError> {
         let path = format!("/v1/policies/{}", segment(cluster));
@@ -196,6 +207,17 @@ impl Client {
     ) -> Result<EndpointView, ClientError> {
         let path = format!("/v1/endpoints/{}/docker", segment(endpoint));
         self.write(Method::PATCH, &path, options, Some(request)).await
+    }
+
+    /// Replaces the disk limits of the endpoint's new container VMs.
+    pub async fn put_disk_limits(
+        &self,
+        endpoint: &str,
+        request: &DiskLimitsView,
+        options: &WriteOptions,
+    ) -> Result<EndpointView, ClientError> {
+        let path = format!("/v1/endpoints/{}/disk-limits", segment(endpoint));
+        self.write(Method::PUT, &path, options, Some(request)).await
     }
 
     /// Deletes an endpoint, which must own no objects.

@@ -20,6 +20,8 @@ pub struct ListOptions {
     pub search: Option<String>,
     /// Sorts by name in natural order, instead of by id. Applies to the lists that have `search`.
     pub by_name: bool,
+    /// Filters by host selectors, such as `h1` or `rack=r1`. Applies to hosts.
+    pub hosts: Vec<String>,
 }
 
 impl ListOptions {
@@ -33,6 +35,7 @@ impl ListOptions {
         for (name, value) in named {
             query.extend(value.iter().map(|value| (name, value.clone())));
         }
+        query.extend(self.hosts.iter().map(|selector| ("host", selector.clone())));
         query.extend(self.by_name.then(|| ("sort", "name".to_owned())));
         query
     }

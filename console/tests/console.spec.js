@@ -178,6 +178,18 @@ test("drain empties a host, and balancing moves VMs back after undrain", async (
   await expect(card(page, "Host h2").locator(".chip.running").first()).toBeAttached();
 });
 
+test("a rolling maintenance is watched, paused and ended on the cluster's page", async ({ page, cell, open, capture }) => {
+  await open("clusters/west");
+  await cell.berth("cluster", "rolling", "start", "west", "--hosts", "h2");
+  const rolling = card(page, "Rolling maintenance");
+  await expect(rolling.getByRole("row", { name: "h2" })).toContainText("drained", { timeout: 60_000 });
+  await capture("rolling-maintenance");
+  await expect(await confirm(page, "Pause")).toContainText("is paused");
+  await page.keyboard.press("Escape");
+  await expect(await confirm(page, "End")).toContainText("is cancelled");
+  expect(await cell.get("/v1/hosts/h2")).toMatchObject({ maintenance: false });
+});
+
 test("an unplaced container VM shows the reason", async ({ page, cell, open, capture }) => {
   await cell.berth("create", "--name", "giant", "--memory", "900g", "--no-wait", "busybox", "forever");
   await open("");

@@ -130,6 +130,13 @@ groups:
         annotations:
           summary: "A required rule of endpoint {{ $labels.endpoint }} is violated."
           runbook: docs/runbook.md#berthruleviolated
+      - alert: BerthRollingMaintenanceStopped
+        expr: max by (cell, cluster) (berth_cluster_rolling_maintenance{state="stopped"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The rolling maintenance of cluster {{ $labels.cluster }} has stopped."
+          runbook: docs/runbook.md#berthrollingmaintenancestopped
       - alert: BerthPlannerDisagreement
         expr: sum by (cell) (increase(berth_scheduler_plan_disagreements_total[1h])) > 0
         labels: {severity: warning}

@@ -258,6 +258,20 @@ tests:
             exp_annotations:
               summary: A required rule of endpoint red is violated.
               runbook: docs/runbook.md#berthruleviolated
+  - name: BerthRollingMaintenanceStopped
+    interval: 1m
+    input_series:
+      - {series: 'berth_cluster_rolling_maintenance{cell="c",cluster="east",state="stopped"}', values: '0x4 1x25'}
+      - {series: 'berth_cluster_rolling_maintenance{cell="c",cluster="west",state="paused"}', values: '1x30'}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: BerthRollingMaintenanceStopped}
+      - eval_time: 20m
+        alertname: BerthRollingMaintenanceStopped
+        exp_alerts:
+          - exp_labels: {cell: 'c', cluster: 'east', severity: 'warning'}
+            exp_annotations:
+              summary: The rolling maintenance of cluster east has stopped.
+              runbook: docs/runbook.md#berthrollingmaintenancestopped
   - name: BerthPlannerDisagreement
     interval: 1m
     input_series:

@@ -24,6 +24,8 @@ pub struct FleetMetrics {
     pub cluster_placements: Gauges,
     pub cluster_brake: Gauges,
     pub cluster_armed: Gauges,
+    pub cluster_rolling_state: Gauges,
+    pub cluster_rolling_hosts: Gauges,
     pub cluster_cpu_capacity: Gauges,
     pub cluster_cpu_allocatable: Gauges,
     pub cluster_cpu_allocated: Gauges,
@@ -80,6 +82,16 @@ impl FleetMetrics {
                 &["cluster"],
                 "1 if failover is automatic in the cluster, otherwise 0.",
             )?,
+            cluster_rolling_state: gauges(
+                "berth_cluster_rolling_maintenance",
+                &["cluster", "state"],
+                "1 if the cluster's current or last rolling maintenance is in this state, otherwise 0.",
+            )?,
+            cluster_rolling_hosts: gauges(
+                "berth_cluster_rolling_maintenance_hosts",
+                &["cluster", "phase"],
+                "Hosts in the cluster's current or last rolling maintenance, by phase.",
+            )?,
             cluster_cpu_capacity: gauges(
                 "berth_cluster_cpu_capacity_cores",
                 &["cluster"],
@@ -99,8 +111,8 @@ impl FleetMetrics {
             cluster_cpu_headroom: gauges(
                 "berth_cluster_cpu_failover_headroom_cores",
                 &["cluster"],
-                "CPU cores left after the loss of the largest host, or of as many hosts as \
-                 admission control tolerates. Negative if the load would not fit. Absent for a \
+                "CPU cores left after the loss of the largest host, or of the hosts or the \
+                 fault domain whose loss admission control tolerates. Negative if the load would not fit. Absent for a \
                  single host.",
             )?,
             cluster_memory_capacity: gauges(
@@ -122,8 +134,8 @@ impl FleetMetrics {
             cluster_memory_headroom: gauges(
                 "berth_cluster_memory_failover_headroom_bytes",
                 &["cluster"],
-                "Bytes of memory left after the loss of the largest host, or of as many hosts \
-                 as admission control tolerates. Negative if the load would not fit. Absent for \
+                "Bytes of memory left after the loss of the largest host, or of the hosts or the \
+                 fault domain whose loss admission control tolerates. Negative if the load would not fit. Absent for \
                  a single host.",
             )?,
             datastore_info: gauges(

@@ -134,6 +134,7 @@ pub enum ChangedPart {
     Unpaused,
     Unpinned,
     MigrationCancelled,
+    RollingMaintenance,
 }
 
 impl ChangedPart {
@@ -164,6 +165,7 @@ impl ChangedPart {
             ChangedPart::Unpaused => "unpaused",
             ChangedPart::Unpinned => "unpinned",
             ChangedPart::MigrationCancelled => "migration-cancelled",
+            ChangedPart::RollingMaintenance => "rolling-maintenance",
         }
     }
 }

@@ -3,8 +3,10 @@
 //! The encoding of a record is positional, so a new field changes its format. A [`Setting`] is
 //! tagged, so a new one needs neither a new command nor a new snapshot version.
 
+use crate::container::disk_limits::DiskLimits;
 use crate::feature_level::FeatureLevel;
 use crate::ids::{ClusterId, ContainerId, EndpointId, NetworkId, RuleId};
+use crate::rolling::RollingMaintenance;
 use crate::units::{Bytes, MilliCpus};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -79,6 +81,10 @@ settings! {
     HiddenPlacementLabels: EXTENSIONS for [Record::Endpoint(_)];
     /// `berth apply` created the object.
     Applied: EXTENSIONS for [_];
+    /// The cluster's current or last rolling maintenance. Only the command `RollMaintenance` changes it.
+    RollingMaintenance(Arc<RollingMaintenance>): HOST_GROUPS for [Record::Cluster(_)];
+    /// The highest disk limits of the endpoint's new container VMs.
+    DiskLimits(DiskLimits): HOST_GROUPS for [Record::Endpoint(_)];
 }
 
 impl Setting {
@@ -159,6 +165,14 @@ impl Extension {
 
     pub fn applied(&self) -> bool {
         self.get(SettingKind::Applied).is_some()
+    }
+
+    pub fn disk_limits(&self) -> DiskLimits {
+        value!(self, DiskLimits).copied().unwrap_or_default()
+    }
+
+    pub fn rolling_maintenance(&self) -> Option<&RollingMaintenance> {
+        value!(self, RollingMaintenance).map(AsRef::as_ref)
     }
 }
 

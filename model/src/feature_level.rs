@@ -96,9 +96,12 @@ impl FeatureLevel {
     /// From this level, records have typed settings, which replace the labels of endpoints and the
     /// device entry of privileged containers. Raft snapshots use format version 8.
     pub const EXTENSIONS: FeatureLevel = FeatureLevel(11);
+    /// From this level, one command drains or changes several hosts, operators can label hosts,
+    /// admission control can tolerate the loss of a fault domain, and clusters have rolling maintenance.
+    pub const HOST_GROUPS: FeatureLevel = FeatureLevel(12);
     /// The highest level that this build supports. It rises with each change that adds or alters a
     /// command, so a release may raise it by more than one.
-    pub const NEWEST: FeatureLevel = FeatureLevel(11);
+    pub const NEWEST: FeatureLevel = FeatureLevel(12);
 }
 
 impl Default for FeatureLevel {

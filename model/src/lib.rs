@@ -35,6 +35,7 @@ pub mod placement;
 pub mod rejection;
 pub mod report;
 pub mod revision;
+pub mod rolling;
 pub mod session;
 pub mod shared_volume;
 pub mod stream;

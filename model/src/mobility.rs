@@ -193,6 +193,36 @@ pub enum MigrationBlocker {
     ClusterNotAllowed { cluster: String },
 }
 
+impl MigrationBlocker {
+    /// Whether the obstacle goes away without an operator's action.
+    pub const fn is_transient(&self) -> bool {
+        match self {
+            MigrationBlocker::NotRunning
+            | MigrationBlocker::Starting
+            | MigrationBlocker::Stopping
+            | MigrationBlocker::Moving
+            | MigrationBlocker::Recovering
+            | MigrationBlocker::VolumeBusy { .. }
+            | MigrationBlocker::Clearing { .. }
+            | MigrationBlocker::Limit { .. } => true,
+            MigrationBlocker::SourceSilent
+            | MigrationBlocker::Pinned
+            | MigrationBlocker::OtherCpuModel { .. }
+            | MigrationBlocker::PinnedToCluster
+            | MigrationBlocker::ClusterNotAllowed { .. }
+            | MigrationBlocker::Never
+            | MigrationBlocker::Paused
+            | MigrationBlocker::AlreadyThere { .. }
+            | MigrationBlocker::Unlike { .. }
+            | MigrationBlocker::DiskStays { .. }
+            | MigrationBlocker::Refused { .. }
+            | MigrationBlocker::LeavesBehind { .. }
+            | MigrationBlocker::Nowhere(_)
+            | MigrationBlocker::Disarmed => false,
+        }
+    }
+}
+
 impl Manner {
     /// Returns the name used in the API, metrics and logs.
     pub const fn name(self) -> &'static str {

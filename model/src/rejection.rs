@@ -137,6 +137,9 @@ pub enum Rejection {
          finish, or cancel it"
     )]
     Migrating { container: String, what: String },
+    /// A step does not suit the state of a rolling maintenance. The text has the reason and the remedy.
+    #[error("{0}")]
+    RollingConflict(String),
 }
 
 /// The resource that a quota limits.

@@ -1,7 +1,8 @@
 //! Benchmarks and simulators that run the production code of the control plane.
 //!
 //! - In memory: `plan` (the whole planning process), `rules` (the cost and correctness of rules),
-//!   `failover` (admission control), `drs` (balancing) and `pack` (packing).
+//!   `failover` (admission control), `drs` (balancing), `pack` (packing) and `maintenance`
+//!   (a rolling reboot).
 //! - With replicas in separate processes, fsync, mutual TLS and simulated nodes: `place`, which
 //!   also compares a cell of many tenants with a cell of one.
 //! - On a running cell: `storage` and `network`.
@@ -28,6 +29,7 @@ pub mod failover;
 pub mod ha;
 pub mod history;
 mod lost_rack;
+pub mod maintenance;
 mod memory;
 mod mix;
 pub mod network;

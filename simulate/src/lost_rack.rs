@@ -92,7 +92,7 @@ pub fn run(
 
 /// Plans and starts VMs until the planner has nothing left to place. Returns the number of planning
 /// passes.
-fn settle(commits: &mut Commits, planner: &mut Planner) -> Result<u32, EngineError> {
+pub(crate) fn settle(commits: &mut Commits, planner: &mut Planner) -> Result<u32, EngineError> {
     let mut plans = 0;
     loop {
         let plan = planner.plan(&commits.snapshot(), 0);

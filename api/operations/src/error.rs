@@ -250,6 +250,7 @@ impl OperationError {
             | Rejection::NetworkFull { .. }
             | Rejection::Immovable { .. }
             | Rejection::Migrating { .. }
+            | Rejection::RollingConflict(_)
             | Rejection::KeyReused => Self::conflict(text),
             Rejection::SubnetTaken { .. } => Self::forbidden(text),
             Rejection::PortTaken { .. } => Self::internal(text),

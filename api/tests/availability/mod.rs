@@ -1,6 +1,7 @@
 //! Availability policies, incidents and, in `mobility`, migrations and drains over HTTP. Fake nodes
 //! read no leases, so an operator declares a host powered off.
 
+mod host_groups;
 mod mobility;
 mod status;
 

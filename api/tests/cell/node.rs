@@ -161,6 +161,7 @@ pub fn facts(number: usize, size: Size) -> HostFacts {
             ("number".to_owned(), number.to_string()),
             (VOLUMES_LABEL.to_owned(), KNOWN.to_owned()),
             (berth_model::files::FILES_LABEL.to_owned(), KNOWN.to_owned()),
+            (berth_model::container::disk_limits::DISK_LIMITS_LABEL.to_owned(), KNOWN.to_owned()),
             (berth_model::container::device::DEVICES_LABEL.to_owned(), KNOWN.to_owned()),
             (berth_model::shared_volume::SHARED_VOLUMES_LABEL.to_owned(), KNOWN.to_owned()),
             (format!("{BACKUPS_LABEL}vault"), KNOWN.to_owned()),

@@ -3,6 +3,7 @@
 use super::{create, inspect, tenant};
 use crate::cell::with_networks;
 use berth_api::translate::fields::{CONTAINER_CREATE, Field, Rule};
+use berth_model::container::disk_limits::DISK_LIMITS_LABEL;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
@@ -64,6 +65,10 @@ const OTHER_MEMBERS: &[(&str, &str)] = &[
     ("HostConfig.CpuPeriod", "demand"),
     ("HostConfig.CpuQuota", "demand"),
     ("HostConfig.StorageOpt", "demand"),
+    ("HostConfig.BlkioDeviceReadBps", "labels"),
+    ("HostConfig.BlkioDeviceWriteBps", "labels"),
+    ("HostConfig.BlkioDeviceReadIOps", "labels"),
+    ("HostConfig.BlkioDeviceWriteIOps", "labels"),
     ("HostConfig.Binds", "mounts"),
     ("HostConfig.Tmpfs", "mounts"),
     ("HostConfig.Links", "networks"),
@@ -231,5 +236,50 @@ fn spec_keeps_inherited_volumes_docker_labels_and_a_disconnect() {
         tenant.v1("POST /container-vms?wait=true", spec).await.expect(201);
         let volume = async |name| inspect(&tenant, name).await["Mounts"][0]["Name"].clone();
         assert_eq!(volume("copy").await.as_str().unwrap(), volume("lender").await);
+    });
+}
+
+#[test]
+fn disk_limits_are_the_lowest_of_flags_labels_and_the_endpoint() {
+    with_networks(1, |cell| async move {
+        let (tenant, admin) = (tenant(&cell).await, cell.admin().await);
+        let limits_of = |name: &str| {
+            let fleet = cell.fleet();
+            let spec = &fleet.containers().find(|vm| vm.name == name).unwrap().spec;
+            let is_confined = spec.demand.host_labels.contains_key(DISK_LIMITS_LABEL);
+            assert_eq!(is_confined, !spec.disk_limits().is_empty());
+            spec.disk_limits().rates()
+        };
+        let rates = |rates: &[u64]| -> Value {
+            rates.iter().map(|rate| json!({"Path": "/dev/sda", "Rate": rate})).collect()
+        };
+        let request = json!({
+            "Labels": {"berth.disk.read-bps": "2m", "berth.disk.write-bps": "1g"},
+            "HostConfig": {"BlkioDeviceWriteBps": rates(&[9 << 20, 8 << 20, 0])},
+        });
+        let created = tenant.create("own", request.clone()).await.expect(201);
+        assert_eq!(created["Warnings"], json!([]));
+        let slow = json!({"HostConfig": {"BlkioDeviceReadIOps": rates(&[5])}});
+        tenant.create("slow", slow).await.expect_text(400, "operations per second from 100");
+        let bad = json!({"image": "busybox", "labels": {"berth.disk.read-bps": "fast"}});
+        assert!(create(&tenant, "bad", bad).await.text().contains("invalid disk limit"));
+        let update = json!({"BlkioDeviceReadBps": rates(&[1 << 30])});
+        let updated = tenant.docker("POST /containers/own/update", update).await;
+        assert!(updated.message().contains("cannot be changed"), "{updated:?}");
+
+        let endpoint = tenant.get("/container-vms/own").await["endpoint"].clone();
+        let put = format!("PUT /endpoints/{}/disk-limits", endpoint.as_str().unwrap());
+        let ceiling = json!({"write_bytes_per_second": 4 << 20, "reads_per_second": 500});
+        tenant.v1(&put, json!({})).await.expect(403);
+        assert_eq!(admin.v1(&put, ceiling.clone()).await.expect(200)["disk_limits"], ceiling);
+        tenant.create("capped", request).await.expect(201);
+        create(&tenant, "plain", json!({"image": "busybox"})).await.expect(201);
+        admin.v1(&put, json!({})).await.expect(200);
+        create(&tenant, "free", json!({"image": "busybox"})).await.expect(201);
+
+        assert_eq!(limits_of("own"), [Some(2 << 20), Some(8 << 20), None, None]);
+        assert_eq!(limits_of("capped"), [Some(2 << 20), Some(4 << 20), Some(500), None]);
+        assert_eq!(limits_of("plain"), [None, Some(4 << 20), Some(500), None]);
+        assert_eq!(limits_of("free"), [None; 4]);
     });
 }

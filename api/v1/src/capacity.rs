@@ -8,13 +8,13 @@ use super::page::revision;
 use super::parameter::{Parameter, ParameterType};
 use super::request::reading;
 use super::what_if::run_query;
-use super::{lookup, resolve, show};
+use super::{host_selector, lookup, resolve, show};
 use actix_web::HttpResponse;
 use berth_api_operations::access::RequiredAccess;
 use berth_model::Access;
 use berth_model::view::{AfterLossView, CapacityRequest, CapacityView, ClusterCapacityView};
 use berth_scheduler::WhatIfQuery;
-use berth_scheduler_core::whatif::WhatIfResult as Found;
+use berth_scheduler_core::whatif::{CapacityScope, WhatIfResult as Found};
 use std::sync::Arc;
 
 const COUNT_MAX_DEFAULT: u64 = 100_000;
@@ -26,11 +26,21 @@ pub const OPERATIONS: &[Operation] = &[Operation {
     needs: RequiredAccess::Cell(Access::Viewer),
     tag: "capacity",
     summary: "Count how many more identical requests fit, now and after any one host fails.",
-    parameters: &[&[Parameter::query(
-        "exact",
-        ParameterType::Truth,
-        "Simulate the loss of every host. In a large cell, this can take minutes.",
-    )]],
+    parameters: &[&[
+        Parameter::query(
+            "exact",
+            ParameterType::Truth,
+            "Simulate the loss of every host. In a large cell, this can take minutes.",
+        ),
+        host_selector::several(
+            "host",
+            "Count placements on the hosts of these selectors, one host after another.",
+        ),
+        host_selector::several(
+            "lose",
+            "Simulate the loss of all hosts of these selectors, instead of the worst single host.",
+        ),
+    ]],
     body: Some(Body {
         schema: schema_of::<CapacityRequest>,
         required: true,
@@ -55,7 +65,16 @@ async fn ask(call: Call) -> Result<HttpResponse, Problem> {
     let endpoint = lookup::owner(fleet, body.endpoint.as_deref())?;
     let placement = Arc::new(resolve::placement(fleet, endpoint, body.request)?);
     let most = body.most.unwrap_or(COUNT_MAX_DEFAULT);
-    let query = WhatIfQuery::Capacity { endpoint, wish: placement, most };
+    let hosts = |name| host_selector::in_query(&call, fleet, name).map(Option::unwrap_or_default);
+    let scope = CapacityScope { on: hosts("host")?, lose: hosts("lose")? };
+    if placement.demand.host.is_some() && !scope.on.is_empty() {
+        return Err(Problem::contradiction(
+            "request.demand.host",
+            "cannot be combined with the parameter `host`; omit one",
+        ));
+    }
+    let lost = call.text("lose").map(|_| Vec::from_iter(call.all("lose")).join(" "));
+    let query = WhatIfQuery::CapacityOf { endpoint, spec: placement, max: most, scope };
     let Found::Capacity(found) = run_query(&call, query).await? else {
         return Err(Problem::new(
             ProblemKind::Internal,
@@ -67,7 +86,7 @@ async fn ask(call: Call) -> Result<HttpResponse, Problem> {
         now: *now,
     });
     let after_loss = found.after_loss.map(|loss| AfterLossView {
-        host: show::host_name(fleet, loss.host),
+        host: lost.unwrap_or_else(|| show::host_name(fleet, loss.host)),
         fit: loss.fit,
         homeless: loss.homeless,
         tried: loss.tried,

@@ -5,9 +5,10 @@ use super::clusters::gone;
 use super::errors::{Problem, ProblemKind};
 use super::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
 use super::page::{Page, revision};
-use super::parameter::{BY_NAME, CHANGE, LIST, Parameter, ParameterType, READ, fields, named};
+use super::parameter::{BY_NAME, CHANGE, LIST, Parameter, ParameterType, READ, fields};
 use super::request::{WriteRequest, condition, newest, read_response, reading, write_response};
 use super::{lookup, show};
+use crate::host_selector;
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
 use berth_api_operations::access::RequiredAccess;
@@ -42,7 +43,9 @@ pub const OPERATIONS: &[Operation] = &[
             LIST,
             BY_NAME,
             &[
-                named("host", "Filter by a host that can reach it.", "host-1"),
+                host_selector::filter(
+                    "Filter by a host that can reach it. Takes a host selector, such as `h1,h2` or `rack=r1`.",
+                ),
                 Parameter::query(
                     "class",
                     ParameterType::Text { least: 0, most: 255, pattern: "^[^\\u0000]*$" },
@@ -119,11 +122,11 @@ pub const OPERATIONS: &[Operation] = &[
 async fn list(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
-    let host = call.text("host").map(|name| lookup::host(fleet, name)).transpose()?;
-    let host = host.map(|host| host.id);
+    let hosts = host_selector::in_query(&call, fleet, "host")?;
+
     let (class, datastore_errors) = (call.text("class"), fleet.datastore_problems());
     let matches = |datastore: &&Datastore| {
-        host.is_none_or(|host| datastore.hosts.contains(&host))
+        hosts.as_ref().is_none_or(|hosts| hosts.iter().any(|host| datastore.hosts.contains(host)))
             && class.is_none_or(|class| class == datastore.class)
     };
     let list = Page::read(&call, fleet)?.of_named(

@@ -23,10 +23,12 @@ use berth_model::command::{CommandBody, Condition};
 use berth_model::endpoint::{EndpointDefaults, PLACEMENT_LABELS, PRIVILEGED_LABEL};
 use berth_model::event::Subject;
 use berth_model::view::{
-    DockerSettings, EndpointDeletionView, EndpointPatch, EndpointRequest, EndpointSettings,
-    EndpointView, ListView, QuotaPatch, QuotaView, SYSTEM_ENDPOINT, bounds,
+    DiskLimitsView, DockerSettings, EndpointDeletionView, EndpointPatch, EndpointRequest,
+    EndpointSettings, EndpointView, ListView, QuotaPatch, QuotaView, SYSTEM_ENDPOINT, bounds,
 };
-use berth_model::{Access, Bytes, Endpoint, EndpointId, MilliCpus, Quota};
+use berth_model::{
+    Access, Bytes, Endpoint, EndpointId, Extension, MilliCpus, Quota, Record, Setting, SettingKind,
+};
 use berth_scheduler_core::fleet::Fleet;
 
 pub const NAME: Parameter =
@@ -176,6 +178,24 @@ pub const OPERATIONS: &[Operation] = &[
         handler: handler!(patch_docker),
     },
     Operation {
+        verb: HttpMethod::Put,
+        path: "/v1/endpoints/{endpoint}/disk-limits",
+        id: "putDiskLimits",
+        needs: RequiredAccess::Cell(Access::Admin),
+        tag: "endpoints",
+        summary: "Replace the disk limits of the endpoint's new container VMs.",
+        parameters: &[&[NAME], CHANGE],
+        body: Some(Body {
+            schema: schema_of::<DiskLimitsView>,
+            required: true,
+            example: r#"{"write_bytes_per_second": 104857600}"#,
+        }),
+        answers: &[ONE],
+        problems: &[ProblemKind::Conflict, ProblemKind::LowSpace],
+        links: &[],
+        handler: handler!(put_disk_limits),
+    },
+    Operation {
         verb: HttpMethod::Delete,
         path: "/v1/endpoints/{endpoint}",
         id: "deleteEndpoint",
@@ -287,6 +307,7 @@ async fn put(call: Call) -> Result<HttpResponse, Problem> {
     let (fleet, name) = (reading(&call).await?.fleet, call.path("endpoint"));
     let is_one_command = body.docker == DockerSettings::default()
         && body.policy.is_none()
+        && body.disk_limits.is_none()
         && body.image_store.is_none();
     let mut plan = Plan::new(&fleet, &write, format!("endpoint {name}"));
     let (id, condition) = match lookup::endpoint(&fleet, name) {
@@ -322,6 +343,20 @@ async fn put(call: Call) -> Result<HttpResponse, Problem> {
 async fn patch_docker(call: Call) -> Result<HttpResponse, Problem> {
     let body: DockerSettings = call.body()?;
     configure(&call, false, |_, endpoint| Ok(docker_command(endpoint, body))).await
+}
+
+async fn put_disk_limits(call: Call) -> Result<HttpResponse, Problem> {
+    let body: DiskLimitsView = call.body()?;
+    configure(&call, false, |_, endpoint| Ok(disk_limits_command(endpoint.id, body))).await
+}
+
+pub fn disk_limits_command(id: EndpointId, limits: DiskLimitsView) -> CommandBody {
+    let (set, remove) = if limits == DiskLimitsView::default() {
+        (Extension::EMPTY, vec![SettingKind::DiskLimits])
+    } else {
+        (Setting::DiskLimits(limits.into()).into(), Vec::new())
+    };
+    CommandBody::ChangeSettings { record: Record::Endpoint(id), set, remove }
 }
 
 /// Builds the command that changes the Docker settings that `body` has.

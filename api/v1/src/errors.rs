@@ -288,6 +288,7 @@ impl From<Rejection> for Problem {
             | Rejection::Overtaken { .. }
             | Rejection::Immovable { .. }
             | Rejection::Migrating { .. }
+            | Rejection::RollingConflict(_)
             | Rejection::LevelTooLow { .. } => ProblemKind::Conflict,
             Rejection::QuotaExceeded { .. } => ProblemKind::QuotaExceeded,
             Rejection::InUse { .. }

@@ -33,6 +33,7 @@ pub mod errors;
 mod events;
 mod fields;
 mod health;
+mod host_selector;
 mod hosts;
 mod images;
 mod incidents;

@@ -4,9 +4,10 @@ use super::call::Call;
 use super::errors::{Problem, ProblemKind};
 use super::operation::{Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
 use super::page::{Page, revision};
-use super::parameter::{LIST, Parameter, READ, fields, named};
+use super::parameter::{LIST, Parameter, READ, fields};
 use super::request::{read_response, reading};
-use super::{lookup, show};
+use super::show;
+use crate::host_selector;
 use actix_web::HttpResponse;
 use berth_api_operations::access::RequiredAccess;
 use berth_model::Access;
@@ -26,7 +27,9 @@ pub const OPERATIONS: &[Operation] = &[
         parameters: &[
             LIST,
             &[
-                named("host", "Filter by a host that can reach it.", "host-1"),
+                host_selector::filter(
+                    "Filter by a host that can reach it. Takes a host selector, such as `h1,h2` or `rack=r1`.",
+                ),
                 fields(schema_of::<NetworkView>),
             ],
         ],
@@ -65,15 +68,20 @@ pub const OPERATIONS: &[Operation] = &[
 async fn list(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
-    let host = call.text("host").map(|name| lookup::host(fleet, name)).transpose()?;
-    let host = host.map(|host| host.facts.name.clone());
+    let hosts = host_selector::in_query(&call, fleet, "host")?;
+    let is_selected = |name: &String| {
+        fleet
+            .host_named(name)
+            .zip(hosts.as_ref())
+            .is_some_and(|(host, hosts)| hosts.contains(&host.id))
+    };
     let unlabelled = BTreeMap::new();
     let networks = show::networks(fleet);
     let list = Page::read(&call, fleet)?.of(
         fleet,
         networks
             .values()
-            .filter(|network| host.as_ref().is_none_or(|host| network.hosts.contains(host))),
+            .filter(|network| hosts.is_none() || network.hosts.iter().any(is_selected)),
         |network| network.name.clone(),
         |_| &unlabelled,
         |network| (*network).clone(),

@@ -163,7 +163,8 @@ impl Parameter {
             | ParameterType::Text { .. } => {}
         }
         if let Some(example) = self.example {
-            parameter["example"] = json!(example);
+            let is_list = matches!(self.shape, ParameterType::Texts { .. });
+            parameter["example"] = if is_list { json!([example]) } else { json!(example) };
         }
         parameter
     }

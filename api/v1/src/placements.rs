@@ -11,6 +11,7 @@ use super::page::{Page, revision};
 use super::parameter::{CHANGE, DRY_RUN, LIST, Parameter, READ, WAIT, WRITE, fields, named};
 use super::request::{WriteRequest, condition, newest, read_response, reading, write_response};
 use super::{lookup, resolve, show};
+use crate::host_selector;
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
 use berth_api_operations::access::{RequiredAccess, Slot};
@@ -69,7 +70,9 @@ pub const OPERATIONS: &[Operation] = &[
             LIST,
             &[
                 named("endpoint", "Filter by endpoint.", "default"),
-                named("host", "Filter by host.", "host-1"),
+                host_selector::filter(
+                    "Filter by host. Takes a host selector, such as `h1,h2` or `rack=r1`.",
+                ),
                 named("cluster", "Filter by cluster.", "main"),
                 named("gang", "Filter by gang.", "gang-00000000000000000000000000000001"),
                 fields(schema_of::<ReservationView>),
@@ -204,14 +207,14 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
     let owner = lookup::owner_filter(&call, fleet)?;
-    let host = call.text("host").map(|name| lookup::host(fleet, name)).transpose()?;
+    let hosts = host_selector::in_query(&call, fleet, "host")?;
     let cluster = call.text("cluster").map(|name| lookup::cluster(fleet, name)).transpose()?;
-    let (host, cluster) = (host.map(|host| host.id), cluster.map(|cluster| cluster.id));
+    let cluster = cluster.map(|cluster| cluster.id);
     let gang: Option<Option<GangId>> = call.text("gang").map(|id| id.parse().ok());
     let matches = |reservation: &&Reservation| {
         let host_id = reservation.place.host;
         owner.is_none_or(|owner| owner == reservation.meta.endpoint)
-            && host.is_none_or(|host| host == host_id)
+            && hosts.as_ref().is_none_or(|hosts| hosts.contains(&host_id))
             && gang.is_none_or(|gang| gang.is_some() && gang == reservation.gang)
             && cluster.is_none_or(|cluster| {
                 fleet.host(host_id).is_some_and(|host| host.cluster == cluster)
@@ -219,7 +222,7 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
     };
     let list = Page::read(&call, fleet)?.of(
         fleet,
-        fleet.reservations_of(EndpointId::SYSTEM).filter(matches),
+        fleet.reservations_of(owner.unwrap_or(EndpointId::SYSTEM)).filter(matches),
         |reservation| reservation.id.to_string(),
         |reservation| &reservation.wish.labels,
         |reservation| show::reservation(fleet, reservation),

@@ -17,7 +17,7 @@ use berth_model::cluster::cpu::{AUTO, CpuLevel};
 use berth_model::command::CommandBody;
 use berth_model::event::Subject;
 use berth_model::view::{
-    AdmissionView, ClusterPolicyView, ListView, PolicyRequest, PortHosts, bounds,
+    AdmissionView, ClusterPolicyView, ListView, PolicyOptions, PolicyRequest, PortHosts, bounds,
 };
 use berth_model::{
     Access, Admission, Bytes, ClusterId, EndpointId, FeatureLevel, MilliCpus, Permille,
@@ -144,11 +144,30 @@ async fn put(call: Call) -> Result<HttpResponse, Problem> {
 pub fn set(
     fleet: &Fleet,
     cluster: ClusterId,
-    request: PolicyRequest,
+    options: PolicyOptions,
 ) -> Result<CommandBody, Problem> {
+    let PolicyOptions { policy: request, failure_domain, .. } = options;
     let ports = request.published_ports.unwrap_or_default();
     let current = fleet.cluster(cluster).ok_or_else(|| gone("cluster"))?;
-    let policy = policy(fleet, request, &current.policy.cpu_model)?;
+    let has_mode = request.admission.is_some();
+    let mut policy = policy(fleet, request, &current.policy.cpu_model)?;
+    let is_one_loss = policy.admission == Admission::HostFailures { count: 1 };
+    let kept = current.policy.admission.failure_domain();
+    if let Some(level) = failure_domain.unwrap_or(kept.filter(|_| is_one_loss).map(str::to_owned)) {
+        if has_mode && !is_one_loss {
+            let detail = "needs the admission mode host-failures with a count of 1; change or omit `admission`";
+            return Err(Problem::contradiction("failure_domain", detail));
+        }
+        let domains = fleet.hosts_of(cluster).map(|host| &host.facts.supply.domain);
+        let has_level = domains.map(|path| path.iter().any(|(own, _)| *own == level)).max();
+        if has_level == Some(false) && kept != Some(&level) {
+            let detail = format!(
+                "no host of the cluster has the level {level}; set it in the hosts' configuration"
+            );
+            return Err(Problem::contradiction("failure_domain", detail));
+        }
+        policy.admission = Admission::DomainFailure { level };
+    }
     if fleet.feature_level() >= FeatureLevel::NETWORKS {
         let ports_where_it_runs = ports == PortHosts::WhereItRuns;
         return Ok(CommandBody::SetUpCluster { cluster, policy, ports_where_it_runs });

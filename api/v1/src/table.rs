@@ -55,6 +55,7 @@ const OPERATIONS: &[&[Operation]] = &[
     migrations::OPERATIONS,
     migrations::drain::OPERATIONS,
     migrations::cluster_drain::OPERATIONS,
+    migrations::rolling::OPERATIONS,
     migrations::stranded::OPERATIONS,
     migrations::balance::OPERATIONS,
     volumes::OPERATIONS,

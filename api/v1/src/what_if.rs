@@ -6,7 +6,7 @@ use super::errors::{Problem, ProblemKind};
 use super::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
 use super::page::revision;
 use super::request::reading;
-use super::{lookup, show};
+use super::{host_selector, lookup, show};
 use actix_web::HttpResponse;
 use berth_api_operations::access::RequiredAccess;
 use berth_model::view::{ExplanationView, MoveView, WhatIfOptions, WhatIfView};
@@ -20,7 +20,7 @@ pub const OPERATIONS: &[Operation] = &[Operation {
     id: "askWhatIf",
     needs: RequiredAccess::Cell(Access::Viewer),
     tag: "capacity",
-    summary: "Simulate the failure of some hosts or of a cluster, or the drain of a host.",
+    summary: "Simulate the failure of some hosts or of a cluster, or the drain of some hosts.",
     parameters: &[],
     body: Some(Body {
         schema: schema_of::<WhatIfOptions>,
@@ -42,19 +42,17 @@ async fn ask(call: Call) -> Result<HttpResponse, Problem> {
     let body: WhatIfOptions = call.body()?;
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
-    let host = |name: &String| lookup::host(fleet, name).map(|host| host.id);
-    let query = match (&body.lose, &body.drain, &body.lose_cluster) {
-        (Some(names), _, _) => {
-            let hosts = names.iter().map(host).collect::<Result<_, Problem>>()?;
-            WhatIfQuery::LoseHosts { hosts }
-        }
+    let hosts = |selectors: &[String]| host_selector::select(fleet, selectors).map(Vec::from_iter);
+    let drained = body.drain_hosts.or(body.drain.map(|selector| vec![selector]));
+    let query = match (&body.lose, &drained, &body.lose_cluster) {
+        (Some(selectors), _, _) => WhatIfQuery::LoseHosts { hosts: hosts(selectors)? },
         (None, None, Some(name)) => {
             let hosts = fleet.hosts_of(lookup::cluster(fleet, name)?.id);
             WhatIfQuery::LoseHosts { hosts: hosts.map(|host| host.id).collect() }
         }
-        (None, Some(name), _) => WhatIfQuery::Drain { host: host(name)? },
+        (None, Some(selectors), _) => WhatIfQuery::DrainHosts { hosts: hosts(selectors)? },
         (None, None, None) => {
-            return Err(Problem::bad("specify one of lose, lose_cluster and drain"));
+            return Err(Problem::bad("specify one of lose, lose_cluster, drain and drain_hosts"));
         }
     };
     let Found::Moves(found) = run_query(&call, query).await? else {

@@ -14,6 +14,12 @@ use berth_client::view::TermView;
 #[derive(Clone, Debug)]
 pub struct Terms(Vec<TermView>);
 
+/// Returns the name or ID of the host, if host selectors name exactly one host.
+pub fn single_host(selectors: &[String]) -> Option<&str> {
+    let [only] = selectors else { return None };
+    (!only.contains(['=', ','])).then_some(only)
+}
+
 pub fn joined(arguments: Vec<Terms>) -> Vec<TermView> {
     arguments.into_iter().flat_map(|terms| terms.0).collect()
 }

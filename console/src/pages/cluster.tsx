@@ -10,6 +10,7 @@ import { Badge, Card, Link, Loaded, Notice, Page, Table } from "../ui/basics";
 import { Incidents, Migrations } from "../ui/lists";
 import { Paged, useNameFilter } from "../ui/paged";
 import { ClusterMap } from "./map";
+import { RollingMaintenance } from "./rolling";
 
 /** The cost of computing advice grows with the cluster, so it is polled rarely, and only on request for large clusters. */
 const ADVICE_INTERVAL_MS = 10_000;
@@ -21,7 +22,7 @@ export function Cluster({ name }: { name: string }): JSX.Element {
   const [filter, search] = useNameFilter();
   const [troubled, setTroubled] = useParameter("troubled");
   const view = cluster.data;
-  const summary = view && `${plural(view.hosts, "host")}, ${plural(view.placed, "placement")}, strategy ${view.policy.strategy}`;
+  const summary = view && `${plural(view.hosts, "host")}, ${plural(view.placed, "placement")}, strategy ${view.policy.strategy}${view.policy.failure_domain ? `, tolerates the loss of a ${view.policy.failure_domain}` : ""}`;
   const filters = (
     <div class="filters">
       <label><input type="checkbox" checked={!!troubled} onChange={() => setTroubled(troubled ? "" : "true")} /> Only hosts out of service</label>
@@ -36,6 +37,7 @@ export function Cluster({ name }: { name: string }): JSX.Element {
           <>
             {availability?.braked_since_ms && <Notice tone="bad">Many hosts failed at once, so the brake has suspended failover. See <code>berth ha release-brake</code>.</Notice>}
             {availability?.policy.armed === false && <Notice tone="warn">Failover is disarmed. See <code>berth ha arm</code>.</Notice>}
+            {view?.rolling_maintenance && <RollingMaintenance cluster={name} />}
             <Card title="Hosts and container VMs" aside={filters}>
               <Paged<Api["MapHostView"]> path={v1`/clusters/${name}/map`} query={{ limit: 24, search, troubled }}>
                 {(page) => <ClusterMap hosts={page} empty={empty} />}

@@ -25,6 +25,7 @@ export function Endpoint({ name }: { name: string }): JSX.Element {
                     Clusters: view.policy.clusters.join(", ") || "all",
                     "Default cluster": view.policy.default_cluster,
                     "Default size": `${cpus(view.default_cpu_millis)}, ${bytes(view.default_memory_bytes)} memory, ${bytes(view.default_disk_bytes)} disk`,
+                    "Disk limits": diskLimits(view.disk_limits),
                     "Port ranges": view.policy.port_ranges.join(", ") || "any",
                     Registries: view.policy.registries.join(", "),
                     "Image store": view.image_store,
@@ -39,6 +40,16 @@ export function Endpoint({ name }: { name: string }): JSX.Element {
       </Loaded>
     </Page>
   );
+}
+
+function diskLimits(limits: Api["DiskLimitsView"]): string {
+  const parts = [
+    limits.read_bytes_per_second && `${bytes(limits.read_bytes_per_second)}/s read`,
+    limits.write_bytes_per_second && `${bytes(limits.write_bytes_per_second)}/s written`,
+    limits.reads_per_second && `${count(limits.reads_per_second)} reads/s`,
+    limits.writes_per_second && `${count(limits.writes_per_second)} writes/s`,
+  ];
+  return parts.filter(Boolean).join(", ") || "none";
 }
 
 export function Quotas({ endpoint }: { endpoint: Api["EndpointView"] }): JSX.Element {

@@ -12,7 +12,7 @@ type Children = { children?: ComponentChildren };
 
 const TONES: [Tone, string[]][] = [
   ["good", ["connected", "running", "ready", "moved", "migrated", "restarted", "recovered", "hold", "returned", "leader", "done", "healthy", "satisfied"]],
-  ["busy", ["starting", "stopping", "going", "migrating", "moving", "leaving", "arriving", "recovering", "restarting", "queued", "migration-began", "draining"]],
+  ["busy", ["starting", "stopping", "going", "migrating", "moving", "leaving", "arriving", "recovering", "restarting", "queued", "migration-began", "draining", "working", "returning"]],
   ["warn", ["pending", "waiting", "maintenance", "suspect", "silent", "agent-down", "partitioned", "unknown", "fencing", "refused", "held", "warning", "open", "paused", "unmet"]],
   ["bad", ["dead", "isolated", "unheard", "datastore-lost", "lost", "failed", "broken", "critical", "brake-engaged", "migration-failed", "host-fenced", "unreachable", "unhealthy", "violated"]],
 ];

@@ -17,7 +17,8 @@ pub struct Host {
     pub state: HostState,
     /// A host in maintenance accepts no new placements.
     pub maintenance: bool,
-    /// The description of the host that its node sent at its latest registration.
+    /// The description of the host that its node sent at its latest registration, with the labels
+    /// of `meta` added.
     pub facts: Arc<HostFacts>,
     /// The named resources and per-NUMA-node capacity that container VMs and reservations use on
     /// this host. Total CPU and memory are tracked separately. Updated as commands are applied.
@@ -26,7 +27,24 @@ pub struct Host {
     /// keeps. The index is not valid for any other `Fleet` value.
     #[serde(skip)]
     pub row: u32,
+    /// Its labels are set by operators. None has the name of a label that the node reports.
     pub meta: Meta,
+}
+
+impl Host {
+    /// Whether `facts` equal the node's last report.
+    pub fn has_reported(&self, facts: &HostFacts) -> bool {
+        if self.meta.labels.is_empty() {
+            return *self.facts == *facts;
+        }
+        let mut reported = HostFacts::clone(&self.facts);
+        reported.labels.retain(|name, _| !self.meta.labels.contains_key(name));
+        reported == *facts
+    }
+
+    pub fn is_connected(&self) -> bool {
+        matches!(self.state, HostState::Connected { .. })
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

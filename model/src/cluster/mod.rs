@@ -115,6 +115,16 @@ pub enum Admission {
     /// Slot-based admission control: each container VM occupies one or more slots of size `cpu` and
     /// `memory`. The slots of the `failures` largest hosts (1 to 4) are reserved for failover.
     Slots { cpu: MilliCpus, memory: Bytes, failures: u8 },
+    /// Reserve enough capacity to restart all VMs after the loss of any one fault domain at `level`,
+    /// such as `rack`. A host without that level is a domain of its own.
+    DomainFailure { level: String },
+}
+
+impl Admission {
+    /// Returns the level of the fault domains whose loss the cluster tolerates.
+    pub fn failure_domain(&self) -> Option<&str> {
+        if let Admission::DomainFailure { level } = self { Some(level) } else { None }
+    }
 }
 
 /// How a host is chosen among the hosts that fit.

@@ -5,6 +5,7 @@ use super::CommandBody;
 use crate::extension::SettingKind;
 use crate::feature_level::FeatureLevel;
 use crate::report::Fact;
+use crate::rolling::RollingStep;
 use crate::shared_volume::has_shared_option;
 
 impl CommandBody {
@@ -98,6 +99,9 @@ impl CommandBody {
             CommandBody::UnpinContainer { .. } => "unpin_container",
             CommandBody::ChangeSettings { .. } => "change_settings",
             CommandBody::CreateExtendedContainer { .. } => "create_extended_container",
+            CommandBody::DrainHosts { .. } => "drain_hosts",
+            CommandBody::ChangeHosts { .. } => "change_hosts",
+            CommandBody::RollMaintenance { .. } => "roll_maintenance",
         }
     }
 
@@ -144,6 +148,8 @@ impl CommandBody {
             | CommandBody::ChangeSettings { .. }
             | CommandBody::CreateExtendedContainer { .. }
             | CommandBody::SetUpContainer { .. } => true,
+            CommandBody::ChangeHosts { maintenance, .. } => maintenance.is_none(),
+            CommandBody::RollMaintenance { step, .. } => matches!(step, RollingStep::Start { .. }),
             CommandBody::Bootstrap(_)
             | CommandBody::FoundCell { .. }
             | CommandBody::HostSeen { .. }
@@ -192,6 +198,7 @@ impl CommandBody {
             | CommandBody::InspectVolume { .. }
             | CommandBody::KeepInUse { .. }
             | CommandBody::UnpinContainer { .. }
+            | CommandBody::DrainHosts { .. }
             | CommandBody::ReleaseBrake { .. } => false,
         }
     }
@@ -200,6 +207,21 @@ impl CommandBody {
     /// kind, add a case before this function's final default. Commands that create the cell require
     /// no feature level, because the cell has none yet.
     pub fn level(&self) -> FeatureLevel {
+        if matches!(
+            self,
+            CommandBody::DrainHosts { .. }
+                | CommandBody::ChangeHosts { .. }
+                | CommandBody::RollMaintenance { .. }
+        ) {
+            return FeatureLevel::HOST_GROUPS;
+        }
+        if let CommandBody::CreateCluster { policy, .. }
+        | CommandBody::SetPolicy { policy, .. }
+        | CommandBody::SetUpCluster { policy, .. } = self
+            && policy.admission.failure_domain().is_some()
+        {
+            return FeatureLevel::HOST_GROUPS;
+        }
         if let CommandBody::ChangeSettings { set, remove, .. } = self {
             return settings_level(set.kinds().chain(remove.iter().copied()));
         }

@@ -38,6 +38,7 @@ use crate::mobility::{MigrationReason, Move};
 use crate::network::Nic;
 use crate::placement::rule::RuleSpec;
 use crate::report::Fact;
+use crate::rolling::RollingStep;
 use crate::units::{Bytes, Timestamp};
 use crate::volume::{JobReport, VolumeSchedule, VolumeStore, VolumeWork};
 use serde::{Deserialize, Serialize};
@@ -527,6 +528,21 @@ pub enum CommandBody {
     CreateExtendedContainer {
         new: Box<NewContainer>,
         extension: Extension,
+    },
+    /// Like `DrainHost` for each host. No container VM moves between these hosts.
+    DrainHosts {
+        hosts: BTreeSet<HostId>,
+    },
+    /// Changes all of these hosts, or none. `None` keeps the maintenance mode, and removes a label.
+    ChangeHosts {
+        hosts: BTreeSet<HostId>,
+        maintenance: Option<bool>,
+        labels: BTreeMap<String, Option<String>>,
+    },
+    /// Takes one step in a cluster's rolling maintenance.
+    RollMaintenance {
+        cluster: ClusterId,
+        step: RollingStep,
     },
 }
 

@@ -21,6 +21,7 @@
 
 pub mod confinement;
 pub mod device;
+pub mod disk_limits;
 pub mod exec;
 pub mod guest_operation;
 pub mod health;
@@ -74,11 +75,12 @@ pub fn label_warnings(labels: &BTreeMap<String, String>) -> Vec<String> {
     let is_unknown = |label: &&String| {
         label.to_ascii_lowercase().starts_with("berth.")
             && !label.strip_prefix("berth.").is_some_and(is_known)
+            && !disk_limits::LABELS.contains(&label.as_str())
     };
     let warning = |label| {
         format!(
             "label {label:?} has no effect: berth reads {BOOT_LABEL}, berth.cluster, \
-             {RESERVATION_LABEL}, berth.ha and berth.ha.*"
+             {RESERVATION_LABEL}, berth.ha, berth.ha.* and berth.disk.{{read,write}}-{{bps,iops}}"
         )
     };
     labels.keys().filter(is_unknown).map(warning).collect()

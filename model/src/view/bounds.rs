@@ -170,6 +170,8 @@ pub const BATCH_MAX: u32 = 4096;
 /// Maximum lifetime of a reservation, in seconds: ten years.
 pub const HOLD_MAX: u64 = 10 * 366 * 86_400;
 pub const HOSTS_MAX: u32 = 64;
+/// Pattern for a host selector: names such as `h1,h2`, or conditions such as `zone=a,rack=r1,r2`.
+pub const HOSTS: &str = "^[A-Za-z0-9_][ -~]*$";
 /// Maximum number of per-host reasons in the explanation of a refused placement.
 pub const EXPLAIN_MAX: u32 = 1000;
 /// Maximum number of additional identical VMs up to which a capacity query may count.
@@ -229,6 +231,23 @@ fn names(min: u32, max: u32) -> Schema {
 
 pub fn some_hosts(_: &mut SchemaGenerator) -> Schema {
     names(1, HOSTS_MAX)
+}
+
+pub fn host_selectors(_: &mut SchemaGenerator) -> Schema {
+    json_schema!({
+        "type": "array",
+        "minItems": 1,
+        "maxItems": HOSTS_MAX,
+        "items": {"type": "string", "pattern": HOSTS, "maxLength": NAME_MAX},
+    })
+}
+
+/// Schema of changes to labels, in which `null` removes a label.
+pub fn label_changes(generator: &mut SchemaGenerator) -> Schema {
+    let mut schema = labels(generator);
+    let value = json_schema!({"type": ["string", "null"], "maxLength": LABEL_VALUE_MAX});
+    schema.insert("additionalProperties".to_owned(), value.to_value());
+    schema
 }
 
 pub fn any_names(_: &mut SchemaGenerator) -> Schema {

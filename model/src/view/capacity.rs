@@ -44,6 +44,7 @@ pub struct ClusterCapacityView {
 /// The worst failure of a single host, after its container VMs have restarted elsewhere.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AfterLossView {
+    /// The host, or the selectors of the parameter `lose`.
     pub host: String,
     /// How many more requests fit after the failure.
     pub fit: u64,

@@ -1,6 +1,6 @@
 //! Clusters: hosts that share datastores, networks and policies.
 
-use super::{MetaView, PolicyRequest, PolicyView, ResourcesView, bounds};
+use super::{MetaView, PolicyRequest, PolicyView, ResourcesView, RollingState, bounds};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -23,6 +23,9 @@ pub struct ClusterView {
     /// Whether the whole cluster is being drained.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub draining: bool,
+    /// The state of the cluster's current or last rolling maintenance.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rolling_maintenance: Option<RollingState>,
 }
 
 /// The body of `POST /v1/clusters`.

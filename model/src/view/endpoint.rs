@@ -1,6 +1,7 @@
 //! Endpoints, the Docker APIs of tenants: defaults, quotas and usage.
 
 use super::{EndpointPolicyView, MetaView, bounds};
+use crate::container::disk_limits::{BYTES_MIN, DiskLimits, OPERATIONS_MIN, RATE_MAX};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -32,6 +33,9 @@ pub struct EndpointView {
     pub builder_cpu_millis: u64,
     #[serde(default)]
     pub builder_memory_bytes: u64,
+    /// See `PUT /v1/endpoints/{endpoint}/disk-limits`.
+    #[serde(default)]
+    pub disk_limits: DiskLimitsView,
     pub quota: QuotaView,
     pub usage: UsageView,
     pub container_vms: u32,
@@ -70,6 +74,48 @@ pub struct QuotaView {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0, max = bounds::COUNT_MAX))]
     pub container_vms: Option<u32>,
+}
+
+/// The highest disk I/O rates of each container VM that an endpoint creates from now on. An absent
+/// field means no limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct DiskLimitsView {
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = BYTES_MIN, max = RATE_MAX))]
+    pub read_bytes_per_second: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = BYTES_MIN, max = RATE_MAX))]
+    pub write_bytes_per_second: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = OPERATIONS_MIN, max = RATE_MAX))]
+    pub reads_per_second: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = OPERATIONS_MIN, max = RATE_MAX))]
+    pub writes_per_second: Option<u64>,
+}
+
+impl From<DiskLimits> for DiskLimitsView {
+    fn from(limits: DiskLimits) -> Self {
+        DiskLimitsView {
+            read_bytes_per_second: limits.read_bytes,
+            write_bytes_per_second: limits.write_bytes,
+            reads_per_second: limits.reads,
+            writes_per_second: limits.writes,
+        }
+    }
+}
+
+impl From<DiskLimitsView> for DiskLimits {
+    fn from(view: DiskLimitsView) -> Self {
+        DiskLimits {
+            read_bytes: view.read_bytes_per_second,
+            write_bytes: view.write_bytes_per_second,
+            reads: view.reads_per_second,
+            writes: view.writes_per_second,
+        }
+    }
 }
 
 /// Current resource usage of an endpoint.

@@ -1,7 +1,8 @@
 //! Hosts.
 
-use super::{EvidenceView, MetaView};
+use super::{EvidenceView, MetaView, bounds};
 use crate::cluster::host::Accelerator;
+use crate::revision::OpaqueRevision;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -88,7 +89,30 @@ pub struct NumaNodeView {
     pub charged: ResourcesView,
 }
 
-/// The body of `PATCH /v1/hosts/{host}`.
+/// The hosts that a request has changed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct HostsView {
+    pub cell: String,
+    pub revision: OpaqueRevision,
+    pub items: Vec<HostView>,
+}
+
+/// The body of `PATCH /v1/hosts` and `PATCH /v1/hosts/{host}`. Omitted fields are unchanged.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+#[schemars(rename = "HostPatch")]
+pub struct HostChange {
+    /// Maintenance blocks new placements.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub maintenance: Option<bool>,
+    /// Labels to set, or with `null` to remove. Labels that the host's node reports cannot change.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(schema_with = "bounds::label_changes")]
+    pub labels: BTreeMap<String, Option<String>>,
+}
+
+/// The part of [`HostChange`] that concerns maintenance.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct HostPatch {

@@ -211,3 +211,9 @@ pub struct MigrationOptions {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub cold: bool,
 }
+
+/// The drains of several hosts.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct HostDrainsView {
+    pub items: Vec<HostDrainView>,
+}

@@ -38,6 +38,7 @@ mod policy;
 mod problem;
 mod replicas;
 mod revocation;
+mod rolling;
 mod rule;
 mod settings;
 mod token;
@@ -65,8 +66,8 @@ pub use container_vm::{
 pub use datastore::{DatastoreChange, DatastoreView};
 pub use demand::{DemandRequest, DemandView, DiskRequest};
 pub use endpoint::{
-    DockerSettings, EndpointPatch, EndpointRequest, EndpointSettings, EndpointView, QuotaPatch,
-    QuotaView, UsageView,
+    DiskLimitsView, DockerSettings, EndpointPatch, EndpointRequest, EndpointSettings, EndpointView,
+    QuotaPatch, QuotaView, UsageView,
 };
 pub use endpoint_network::{
     EndpointNetworkView, NetworkAttachment, NewNetworkRequest, NicRequest, NicView, PortProtocol,
@@ -81,15 +82,17 @@ pub use exec::{
     TERMINAL_STDOUT, TerminalControl, TerminalEnd, TerminalRequest,
 };
 pub use explanation::{ExplanationView, HostRefusalView};
-pub use host::{DomainView, HostPatch, HostView, NumaNodeView, ResourcesView};
+pub use host::{
+    DomainView, HostChange, HostPatch, HostView, HostsView, NumaNodeView, ResourcesView,
+};
 pub use image::{ImageView, PullPolicy, PullProgressView, PullRequest, RegistryCredentials};
 pub use incident::{
     CasualtyView, EvidenceView, IncidentView, LeftRunView, LossView, MilestoneView,
 };
 pub use migration::{
-    AdviceView, HostDrainView, ImbalanceView, LeavingState, LeavingView, MigrationOptions,
-    MigrationRequest, MigrationView, MigrationsView, ProposalView, ProposedMoveView,
-    ShutdownRequest, StrandedItemView, StrandedView,
+    AdviceView, HostDrainView, HostDrainsView, ImbalanceView, LeavingState, LeavingView,
+    MigrationOptions, MigrationRequest, MigrationView, MigrationsView, ProposalView,
+    ProposedMoveView, ShutdownRequest, StrandedItemView, StrandedView,
 };
 pub use monitoring::{
     MonitorCertificateRequest, MonitorRevocationRequest, MonitorRevocationView, TargetGroupView,
@@ -105,10 +108,16 @@ pub use placement::{
     DecisionView, DiskPlaceView, ExtendRequest, PlaceView, PlacementItem, PlacementRequest,
     PlacementsView, ReservationView, VictimView,
 };
-pub use policy::{AdmissionView, ClusterPolicyView, PolicyRequest, PolicyView, PortHosts};
+pub use policy::{
+    AdmissionView, ClusterPolicyView, PolicyOptions, PolicyRequest, PolicyView, PortHosts,
+};
 pub use problem::ProblemView;
 pub use replicas::{MemberRole, MemberView, ReplicaRequest, ReplicasView};
 pub use revocation::{CertifiedRole, RevocationRequest, RevocationView, RevocationsView};
+pub use rolling::{
+    HostPhase, RollingAction, RollingHostRequest, RollingHostView, RollingPatch, RollingRequest,
+    RollingState, RollingView,
+};
 pub use rule::{
     BreachView, RuleKindView, RulePut, RuleRequest, RuleStatusView, RuleView, TermView,
 };

@@ -1,5 +1,6 @@
 //! Cluster policy: strategy, overcommit, reserves, admission control and preemption.
 
+use super::endpoint::explicit_null;
 use super::{MetaView, bounds};
 use crate::cluster::{Cluster, Strategy};
 use schemars::JsonSchema;
@@ -28,6 +29,9 @@ pub struct PolicyView {
     pub memory_reserve_permille: u32,
     pub disk_reserve_permille: u32,
     pub admission: AdmissionView,
+    /// The level of the fault domains, such as `rack`, whose loss the mode `host-failures` tolerates.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failure_domain: Option<String>,
     /// Whether a request may preempt placements with a lower priority.
     pub preemption: bool,
     pub cpu_model: String,
@@ -58,6 +62,7 @@ impl PolicyView {
             memory_reserve_permille: policy.memory_reserve.0,
             disk_reserve_permille: policy.disk_reserve.0,
             admission,
+            failure_domain: policy.admission.failure_domain().map(str::to_owned),
             preemption: policy.preemption,
             cpu_model: policy.cpu_model.clone(),
             published_ports: if cluster.serves_ports_where_it_runs() {
@@ -105,6 +110,18 @@ pub struct PolicyRequest {
     /// Which hosts serve published ports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub published_ports: Option<PortHosts>,
+}
+
+/// A complete policy, with the settings that [`PolicyRequest`] lacks.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct PolicyOptions {
+    #[serde(flatten)]
+    pub policy: PolicyRequest,
+    /// See [`PolicyView::failure_domain`]. `None` keeps the cluster's level while its admission mode
+    /// stays `host-failures` with a count of 1, and `Some(None)` removes the level.
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "explicit_null")]
+    pub failure_domain: Option<Option<String>>,
 }
 
 /// Admission control: the capacity that a cluster reserves for failover.

@@ -59,18 +59,22 @@ pub struct MoveView {
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 #[schemars(rename = "WhatIfRequest")]
-#[schemars(extend("oneOf" = [{"required": ["lose"]}, {"required": ["drain"]}, {"required": ["lose_cluster"]}]))]
+#[schemars(extend("oneOf" = [{"required": ["lose"]}, {"required": ["drain"]}, {"required": ["lose_cluster"]}, {"required": ["drain_hosts"]}]))]
 pub struct WhatIfOptions {
-    /// Names or ids of hosts that fail together.
+    /// Selectors of the hosts that fail together, such as `h1` or `rack=r1`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(schema_with = "bounds::some_hosts")]
+    #[schemars(schema_with = "bounds::host_selectors")]
     pub lose: Option<Vec<String>>,
-    /// Name or id of a host to drain.
+    /// Selector of the hosts that are drained together, such as `h1,h2` or `rack=r1`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "String", length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
+    #[schemars(with = "String", length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::HOSTS))]
     pub drain: Option<String>,
     /// Name or id of a cluster whose hosts all fail.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "String", length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
     pub lose_cluster: Option<String>,
+    /// Like `drain`, with several selectors.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(schema_with = "bounds::host_selectors")]
+    pub drain_hosts: Option<Vec<String>>,
 }

@@ -7,7 +7,7 @@ use berth_model::guest::{
     BASE_SERIAL, DELTA_SERIAL, GuestNetwork, GuestNic, GuestNics, GuestSpec, ProcessSpec, Stdio,
 };
 use berth_model::network::NameServers;
-use berth_model::{Attachments, Bytes, Network};
+use berth_model::{Attachments, Bytes, Confinement, Network};
 use std::net::{IpAddr, Ipv4Addr};
 
 /// Addresses of QEMU's user-mode network, identical in every container VM.
@@ -35,10 +35,22 @@ pub fn guest_spec(settings: &VmSettings, log_limit: Bytes) -> GuestSpec {
         limits: spec.limits(),
         volumes: spec.volumes.clone(),
         shm_size: spec.shm_size,
-        confinement: spec.confinement().clone(),
+        confinement: confinement(spec),
         health: spec.health.as_deref().cloned(),
         log_credit: log_limit.0,
     }
+}
+
+/// Bounds the write cache of a guest with a write limit. Otherwise the flush at a stop or snapshot
+/// could outlast its timeout, and lose writes.
+fn confinement(spec: &ContainerSpec) -> Confinement {
+    let mut confinement = spec.confinement().clone();
+    // By default, Linux caches writes in up to a fifth of the memory.
+    let default = spec.demand.memory.0 / 5;
+    if let Some(cache) = spec.disk_limits().write_cache().filter(|cache| cache.0 < default) {
+        confinement.sysctls.entry("vm.dirty_bytes".to_owned()).or_insert(cache.0.to_string());
+    }
+    confinement
 }
 
 /// Builds the guest's NIC configuration, omitting NICs that still need a DHCP lease.

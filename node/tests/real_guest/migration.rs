@@ -4,6 +4,7 @@
 use super::volumes::mount;
 use super::*;
 use berth_model::Incarnation;
+use berth_model::container::disk_limits::DiskLimits;
 use berth_model::handover::Handover;
 use berth_model::migration::{MigrationCost, MigrationNumber, MigrationOrder};
 use berth_node::vm::migration::{
@@ -276,4 +277,37 @@ async fn idle_guest_migrates_with_short_downtime() {
     pair.end().await;
     costs.sort_by_key(|cost| cost.downtime_ms);
     assert!(costs[4].downtime_ms < 500, "{costs:?}");
+}
+
+/// Each line of input writes 3 MiB to the delta disk and to a volume at once, and then reads them.
+#[actix_rt::test]
+async fn disk_limits_hold_across_disks_after_a_migration_and_bound_the_write_cache() {
+    let script = "both() { for file in /file /data/file; do eval \"dd bs=64k count=48 $1\" & done; wait; }; \
+        while read line; do \
+            case $line in \
+                write) both 'if=/dev/zero of=$file oflag=direct';; \
+                read) both 'if=$file of=/dev/null iflag=direct';; \
+            esac 2>/dev/null; echo got $line; \
+        done; head -c 12m /dev/zero > /data/cached; echo dirty $(awk '/^Dirty/ {print $2}' /proc/meminfo)";
+    let host = clones::host().await;
+    let mut settings = host.settings(1, &["sh", "-c", script]);
+    mount(&mut settings, "/data", &host.volume(1));
+    let limits = DiskLimits::from_rates([Some(3 << 20), Some(3 << 20), None, None]);
+    Arc::make_mut(&mut settings.order.spec).limit_disks(limits);
+    let mut pair = Pair::new(host, settings).await;
+    pair.source.host.hypervisor.close().await;
+    for is_migrated in [false, true] {
+        if is_migrated {
+            pair.migrate().await;
+        }
+        for operation in ["write", "read"] {
+            let started = tokio::time::Instant::now();
+            pair.check_echo(operation).await;
+            // 6 MiB take two seconds, less QEMU's burst. A slow machine only takes longer.
+            assert!(started.elapsed() > Duration::from_millis(1700), "{operation} {is_migrated}");
+        }
+    }
+    let output = pair.end().await;
+    let dirty_kib: u64 = output.trim().rsplit(' ').next().unwrap().parse().unwrap();
+    assert!(dirty_kib <= 7 << 10, "{output}");
 }

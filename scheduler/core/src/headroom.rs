@@ -4,7 +4,8 @@
 //! an exact answer for one failure.
 
 use crate::fleet::Fleet;
-use berth_model::{Admission, Cluster, Host, HostState, Resources};
+use crate::placement::failover_capacity::domains_of;
+use berth_model::{Admission, Cluster, Host, HostId, HostState, Resources};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Capacity {
@@ -30,11 +31,16 @@ pub struct Headroom {
     pub memory_bytes: i64,
 }
 
-/// Returns a cluster's capacity. The headroom assumes as many host failures as admission control
-/// tolerates, and at least one.
+/// Returns a cluster's capacity. The headroom assumes the failures that admission control
+/// tolerates, and at least the loss of one host.
 pub fn of_cluster(fleet: &Fleet, cluster: &Cluster) -> Capacity {
     let failures = match cluster.policy.admission {
         Admission::HostFailures { count } | Admission::Slots { failures: count, .. } => count,
+        Admission::DomainFailure { ref level } => {
+            let domains = domains_of(fleet, cluster.id, level);
+            let hosts_of = |ids: Vec<HostId>| ids.into_iter().filter_map(|id| fleet.host(id));
+            return of_domains(fleet, domains.into_iter().map(hosts_of), 1);
+        }
         Admission::Off | Admission::Percentage { .. } | Admission::FailoverHosts { .. } => 1,
     };
     of_hosts(fleet, fleet.hosts_of(cluster.id), failures.into())
@@ -45,18 +51,30 @@ pub fn of_hosts<'a>(
     hosts: impl Iterator<Item = &'a Host>,
     failures: usize,
 ) -> Capacity {
+    of_domains(fleet, hosts.map(std::iter::once), failures)
+}
+
+/// The hosts of each of the `domains` fail together.
+fn of_domains<'a>(
+    fleet: &Fleet,
+    domains: impl Iterator<Item = impl Iterator<Item = &'a Host>>,
+    failures: usize,
+) -> Capacity {
     let (mut sum, mut limits) = (Capacity::default(), Vec::new());
-    for host in hosts {
-        let load = fleet.load_of_host(host);
-        sum.hosts += 1;
-        sum.placed += load.placed;
-        sum.physical = sum.physical + host.facts.capacity;
-        sum.allocated = sum.allocated + load.charged;
-        if matches!(host.state, HostState::Connected { .. }) && !host.maintenance {
-            let limit = fleet.limit_of_host(host);
-            sum.allocatable = sum.allocatable + limit;
-            limits.push(limit);
+    for domain in domains {
+        let mut limit = Resources::default();
+        for host in domain {
+            let load = fleet.load_of_host(host);
+            sum.hosts += 1;
+            sum.placed += load.placed;
+            sum.physical = sum.physical + host.facts.capacity;
+            sum.allocated = sum.allocated + load.charged;
+            if matches!(host.state, HostState::Connected { .. }) && !host.maintenance {
+                limit = limit + fleet.limit_of_host(host);
+            }
         }
+        sum.allocatable = sum.allocatable + limit;
+        limits.push(limit);
     }
     let left = |amount: fn(&Resources) -> u64| {
         let mut sizes: Vec<u64> = limits.iter().map(amount).collect();

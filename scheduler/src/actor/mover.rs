@@ -1,5 +1,6 @@
 //! The migration loop. While this replica is the leader, it records the nodes' usage, calls
-//! `mobility` twice per second and proposes the resulting moves. It has its own thread because
+//! `mobility` twice per second and proposes the resulting moves, and the steps of rolling
+//! maintenance. It has its own thread because
 //! planning is CPU-bound.
 
 use super::AbortOnPanic;
@@ -7,7 +8,7 @@ use super::clock::Ticker;
 use super::machine::{Leadership, PublishedState};
 use super::proposer::{AppliedProposal, Proposer};
 use berth_metrics::scheduler::MigrationMetrics;
-use berth_model::command::Principal;
+use berth_model::command::{CommandBody, Principal};
 use berth_model::mobility::{Manner, Migration, MigrationOutcome};
 use berth_model::{ContainerId, HostId, Resources, Timestamp};
 use berth_raft::ReplicaId;
@@ -119,6 +120,26 @@ impl MoverLoop {
         for (proposal, _) in proposals.iter().zip(accepted).filter(|(_, accepted)| !accepted) {
             term.mover.refused(proposal, now);
         }
+        let fleet = Arc::clone(&self.published.fleet.borrow());
+        join_all(term.mover.plan_rolling(&fleet, now).into_iter().map(|step| self.roll(step)))
+            .await;
+    }
+
+    /// Proposes a step of a rolling maintenance. A rejected step is planned again if it is still due.
+    async fn roll(&self, step: CommandBody) {
+        tracing::info!(?step, "rolling maintenance");
+        match self.proposer.propose(Principal::Scheduler(self.id), step).await {
+            Ok(AppliedProposal { index, .. }) => self.await_published(index).await,
+            Err(error) => {
+                tracing::debug!(%error, "a step of a rolling maintenance was not applied")
+            }
+        }
+    }
+
+    /// Ignores a timeout. The next plan may then repeat a proposal, which the state machine rejects.
+    async fn await_published(&self, index: u64) {
+        let mut applied = self.published.applied.clone();
+        let _ = tokio::time::timeout(PUBLISH_TIMEOUT, applied.wait_for(|at| *at >= index)).await;
     }
 
     /// Proposes the planned migrations to the Raft log, and returns whether they were accepted. If
@@ -136,11 +157,7 @@ impl MoverLoop {
                         (one.container, one.to, one.manner.name());
                     tracing::info!(%container, %to, manner = migration_kind, cause, why, "migration started");
                 }
-                let mut applied = self.published.applied.clone();
-                // Ignore a timeout. The next plan may then use a fleet without these migrations and
-                // propose them again, but the state machine rejects the duplicates.
-                let _ = tokio::time::timeout(PUBLISH_TIMEOUT, applied.wait_for(|at| *at >= index))
-                    .await;
+                self.await_published(index).await;
                 true
             }
             Err(error) => {

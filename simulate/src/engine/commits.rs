@@ -8,8 +8,8 @@ use berth_model::command::{
     Command, CommandBody, NewRule, Planned, Principal, Reserve, ReserveItem,
 };
 use berth_model::{
-    Change, FeatureLevel, PlacementSpec, Rejection, RequestId, ReservationId, RuleId, RuleSpec,
-    Timestamp,
+    Change, EndpointId, FeatureLevel, PlacementSpec, Rejection, RequestId, ReservationId, RuleId,
+    RuleSpec, Timestamp,
 };
 use berth_scheduler::Fleet;
 use berth_scheduler_core::fleet::format::{FormatError, decode_command};
@@ -53,6 +53,17 @@ impl Commits {
     /// Returns an immutable copy of the fleet, which later commands do not affect.
     pub fn snapshot(&self) -> Arc<Fleet> {
         Arc::new(self.fleet.clone())
+    }
+
+    /// Applies an operator's command at a simulated time. Do not use [`Self::apply`] afterwards.
+    pub fn apply_at(&mut self, time: Timestamp, body: CommandBody) -> Result<Change, Rejection> {
+        self.index += 1;
+        let request = RequestId::from_bytes([0; 16]);
+        self.fleet.apply(
+            self.index,
+            time,
+            Command::new(Principal::Local, EndpointId::SYSTEM, request, body),
+        )
     }
 
     pub fn apply(&mut self, body: CommandBody) -> Result<Change, Rejection> {

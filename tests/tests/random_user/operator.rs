@@ -27,6 +27,31 @@ pub const ACTIONS: &[Action] = &[
         it.v1(&format!("POST /hosts/{host}/drain"), Value::Null).is_ok()
     }),
     action("host undrain", 16, |it| cli(it, &HOSTS, "host undrain {}")),
+    action("drain of several hosts", 1, |it| {
+        cli(it, &CLUSTERS, "host drain --no-wait h1 cluster={}")
+    }),
+    action("host label", 3, |it| {
+        let change = it.pick(&["--set tier=gold", "--remove tier"]);
+        cli(it, &HOSTS, &format!("host label {{}} {change}"))
+    }),
+    action("rolling maintenance", 6, |it| {
+        let verb = it.pick(&[
+            "start --parallel 1 --settle 0",
+            "pause",
+            "resume",
+            "status",
+            "cancel",
+            "cancel",
+        ]);
+        cli(it, &CLUSTERS, &format!("cluster rolling {verb} {{}}"))
+    }),
+    action("rolling work", 6, |it| {
+        let (host, action) = (
+            it.pick(&HOSTS),
+            it.pick(&["claim", "claim", "finish", "finish", "fail", "retry", "skip"]),
+        );
+        cli(it, &CLUSTERS, &format!("cluster rolling host {{}} {host} {action} --worker me"))
+    }),
     action("cluster drain", 1, |it| {
         let cluster = it.pick(&CLUSTERS);
         it.v1(&format!("POST /clusters/{cluster}/drain"), json!({})).is_ok()
@@ -58,11 +83,19 @@ pub const ACTIONS: &[Action] = &[
     action("revive a host", 1, revive),
 ];
 
-/// Restores every scheduler and host, and ends all drains.
+/// Restores every scheduler and host, and ends all drains and maintenance.
 pub fn end_faults(operator: &mut User<'_>) {
     revive(operator);
     (1..=3).for_each(|replica| operator.cell.await_scheduler(replica));
     wait::until(RECOVERY, "every host is connected", || {
+        for cluster in
+            operator.list("/clusters")?.iter().filter(|it| !it["rolling_maintenance"].is_null())
+        {
+            operator.cli(&format!(
+                "cluster rolling cancel {}",
+                cluster["name"].as_str().expect("a name")
+            ))?;
+        }
         CLUSTERS
             .iter()
             .try_for_each(|it| operator.cli(&format!("cluster undrain {it}")).map(drop))?;

@@ -196,6 +196,9 @@ fn docker_create(user: &mut User<'_>) -> Option<&'static str> {
     if user.percent(25) {
         host["NetworkMode"] = user.pick(&NETWORKS).into();
     }
+    if user.percent(15) {
+        host["BlkioDeviceWriteBps"] = json!([{"Path": "/dev/sda", "Rate": 10 * MIB}]);
+    }
     match user.pick(&["no", "no", "always", "on-failure", "remove"]) {
         "remove" => host["AutoRemove"] = true.into(),
         policy => host["RestartPolicy"] = json!({"Name": policy}),

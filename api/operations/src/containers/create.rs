@@ -149,6 +149,7 @@ pub async fn plan(
         (spec.demand, reservation) =
             (Demand { cluster, ..placement.demand }, placement.reservation);
     }
+    spec.limit_disks(Default::default());
     let new =
         NewContainer { id, name: request.name.unwrap_or_default(), spec, labels, reservation };
     let extension = settings.is_privileged().then_some(Setting::Privileged).into_iter().collect();

@@ -61,6 +61,12 @@ pub fn containers() -> Groups {
         "MaskedPaths": [[], ["/proc/kcore"]], "ReadonlyPaths": [[], ["/proc/sys"]],
     });
 
+    let disk_limits = [json!({
+        "BlkioDeviceReadBps": [{"Path": "/dev/sda", "Rate": 1 << 20}],
+        "BlkioDeviceWriteBps": [{"Path": "/dev/sda", "Rate": 1 << 20}],
+        "BlkioDeviceReadIOps": [{"Path": "/dev/sda", "Rate": 1000}],
+        "BlkioDeviceWriteIOps": [{"Path": "/dev/sda", "Rate": 1000}],
+    })];
     let memory = [
         json!({"Memory": 64 << 20}),
         json!({"Memory": 64 << 20, "MemorySwap": 64 << 20}),
@@ -96,6 +102,7 @@ pub fn containers() -> Groups {
     ];
     let mut groups = [each(&config, |field| field), each(&independent, host)].concat();
     groups.extend([
+        disk_limits.map(host).into(),
         memory.map(host).into(),
         cpu.map(host).into(),
         on_exit.map(host).into(),

@@ -32,6 +32,7 @@ use berth_scheduler::Fleet;
 use selected::Selected;
 
 use super::{Api, lookup, show};
+use crate::host_selector;
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
 use berth_api_operations::access::RequiredAccess;
@@ -80,7 +81,9 @@ pub const OPERATIONS: &[Operation] = &[
             BY_NAME,
             &[
                 named("endpoint", "Filter by endpoint.", "default"),
-                named("host", "Filter by current or last host.", "host-1"),
+                host_selector::filter(
+                    "Filter by current or last host. Takes a host selector, such as `h1,h2` or `rack=r1`.",
+                ),
                 named("cluster", "Filter by current or last cluster.", "main"),
                 named("datastore", "Filter by the datastore of its disk.", "shared"),
                 Parameter::query(
@@ -281,9 +284,9 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
     let owner = lookup::asked_owner(&call, fleet)?;
-    let host = call.text("host").map(|name| lookup::host(fleet, name)).transpose()?;
+    let hosts = host_selector::in_query(&call, fleet, "host")?;
     let cluster = call.text("cluster").map(|name| lookup::cluster(fleet, name)).transpose()?;
-    let (host, cluster) = (host.map(|host| host.id), cluster.map(|cluster| cluster.id));
+    let cluster = cluster.map(|cluster| cluster.id);
     let datastore = call
         .text("datastore")
         .map(|name| {
@@ -297,7 +300,7 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
         let vm_host = vm.state.charged().map(|(host, _)| host).or(vm.last_host);
         let in_cluster = || fleet.cluster_of(vm).map(|cluster| cluster.id);
         (!system_only || vm.endpoint() == EndpointId::SYSTEM)
-            && host.is_none_or(|host| vm_host == Some(host))
+            && hosts.as_ref().is_none_or(|hosts| vm_host.is_some_and(|host| hosts.contains(&host)))
             && datastore.is_none_or(|id| vm.datastore == Some(id))
             && cluster.is_none_or(|cluster| in_cluster() == Some(cluster))
             && state.as_deref().is_none_or(|state| vm.state.name() == state)

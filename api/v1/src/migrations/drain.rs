@@ -8,13 +8,14 @@ use crate::errors::{Problem, ProblemKind};
 use crate::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
 use crate::parameter::{CONSISTENCY, Parameter, WRITE};
 use crate::request::{WriteRequest, newest, reading, with_freshness};
-use crate::{lookup, show};
+use crate::{host_selector, lookup, show};
 use actix_web::HttpResponse;
 use berth_api_operations::access::RequiredAccess;
 use berth_model::command::CommandBody;
-use berth_model::view::{HostDrainView, ShutdownRequest, bounds};
+use berth_model::view::{HostDrainView, HostDrainsView, ShutdownRequest, bounds};
 use berth_model::{Access, EndpointId, HostId};
 use berth_scheduler::Fleet;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// The host path parameter. The host in its OpenAPI example is safe to drain, because no other
@@ -28,7 +29,36 @@ const REMAINING: ResponseSpec = ResponseSpec {
     etag: false,
 };
 
+const GET_ALL: Operation = Operation {
+    verb: HttpMethod::Get,
+    path: "/v1/host-drains",
+    id: "getHostDrains",
+    needs: RequiredAccess::Cell(Access::Viewer),
+    tag: "hosts",
+    summary: "List the container VMs left on several hosts, and why they remain.",
+    parameters: &[&[host_selector::REQUIRED]],
+    body: None,
+    answers: &[ResponseSpec {
+        content: &[Content::Json(schema_of::<HostDrainsView>)],
+        ..REMAINING
+    }],
+    problems: &[ProblemKind::NotFound, ProblemKind::Conflict],
+    links: &[],
+    handler: handler!(get_all),
+};
+
 pub const OPERATIONS: &[Operation] = &[
+    GET_ALL,
+    Operation {
+        verb: HttpMethod::Post,
+        id: "drainHosts",
+        needs: RequiredAccess::Cell(Access::Operator),
+        summary: "Drain several hosts at once. No container VM moves between them.",
+        parameters: &[&[host_selector::REQUIRED], WRITE],
+        problems: &[ProblemKind::NotFound, ProblemKind::Conflict, ProblemKind::LowSpace],
+        handler: handler!(drain_all),
+        ..GET_ALL
+    },
     Operation {
         verb: HttpMethod::Get,
         path: "/v1/hosts/{host}/drain",
@@ -91,6 +121,40 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
 
 async fn drain(call: Call) -> Result<HttpResponse, Problem> {
     begin(&call, |host| CommandBody::DrainHost { host }).await
+}
+
+async fn get_all(call: Call) -> Result<HttpResponse, Problem> {
+    let fleet = reading(&call).await?.fleet;
+    let hosts = host_selector::in_query(&call, &fleet, "host")?.unwrap_or_default();
+    call.unless_client_leaves(async {
+        let _permit = call.api.query_permit().await?;
+        statuses(&call, fleet, hosts).await
+    })
+    .await
+}
+
+async fn drain_all(call: Call) -> Result<HttpResponse, Problem> {
+    let (write, fleet) = (WriteRequest::read(&call), reading(&call).await?.fleet);
+    let hosts = host_selector::in_query(&call, &fleet, "host")?.unwrap_or_default();
+    write.names(&Vec::from_iter(call.all("host")).join(" "));
+    let _permit = call.api.query_permit().await?;
+    let drain = CommandBody::DrainHosts { hosts: hosts.clone() };
+    write.submit(&call.api, EndpointId::SYSTEM, "empty hosts", drain).await?;
+    statuses(&call, newest(&call.api), hosts).await
+}
+
+async fn statuses(
+    call: &Call,
+    fleet: Arc<Fleet>,
+    hosts: BTreeSet<HostId>,
+) -> Result<HttpResponse, Problem> {
+    let mut items = Vec::new();
+    for host in hosts {
+        let status = call.api.scheduler.drain_status(fleet.clone(), host).await?;
+        items.extend(status.map(|status| show::host_drain(&fleet, host, &status)));
+    }
+    items.sort_by(|a, b| crate::page::natural_order(&a.host, &b.host));
+    Ok(HttpResponse::Ok().json(HostDrainsView { items }))
 }
 
 async fn shut_down(call: Call) -> Result<HttpResponse, Problem> {

@@ -7,6 +7,7 @@
 pub mod balance;
 pub mod cluster_drain;
 pub mod drain;
+pub mod rolling;
 pub mod stranded;
 
 use super::call::Call;
@@ -17,6 +18,7 @@ use super::page::{Page, revision};
 use super::parameter::{BY_AGE, LIST, Parameter, ParameterType, READ, WAIT, WRITE, fields, named};
 use super::request::{WriteRequest, newest, read_response, reading};
 use super::{lookup, show};
+use crate::host_selector;
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
 use berth_api_operations::access::RequiredAccess;
@@ -59,7 +61,9 @@ pub const OPERATIONS: &[Operation] = &[
             BY_AGE,
             &[
                 named("endpoint", "Filter by the container VM's endpoint.", "default"),
-                named("host", "Filter by source or target host.", "host-1"),
+                host_selector::filter(
+                    "Filter by source or target host. Takes a host selector, such as `h1,h2` or `rack=r1`.",
+                ),
                 named("cluster", "Filter by cluster.", "main"),
                 Parameter::query(
                     "state",
@@ -138,11 +142,13 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
     let owner = call.text("endpoint").map(|name| lookup::owner(fleet, Some(name))).transpose()?;
-    let host = call.text("host").map(|name| lookup::host(fleet, name)).transpose()?;
+    let hosts = host_selector::in_query(&call, fleet, "host")?;
     let cluster = call.text("cluster").map(|name| lookup::cluster(fleet, name)).transpose()?;
     let matches = |one: &&Migration| {
         owner.is_none_or(|owner| owner == one.endpoint)
-            && host.is_none_or(|host| [one.from, one.to].contains(&host.id))
+            && hosts
+                .as_ref()
+                .is_none_or(|hosts| hosts.contains(&one.from) || hosts.contains(&one.to))
             && cluster.is_none_or(|it| {
                 it.id == one.cluster
                     || fleet.host(one.from).is_some_and(|from| from.cluster == it.id)

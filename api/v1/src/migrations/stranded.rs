@@ -5,7 +5,7 @@ use crate::errors::{Problem, ProblemKind};
 use crate::operation::{Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
 use crate::parameter::Parameter;
 use crate::request::reading;
-use crate::{in_background, lookup};
+use crate::{host_selector, in_background, lookup};
 use actix_web::HttpResponse;
 use berth_api_operations::access::RequiredAccess;
 use berth_model::view::{StrandedItemView, StrandedView, bounds};
@@ -36,6 +36,15 @@ const OF_HOST: Operation = Operation {
 pub const OPERATIONS: &[Operation] = &[
     OF_HOST,
     Operation {
+        path: "/v1/stranded",
+        id: "listStrandedOnHosts",
+        summary: "List the volumes, stopped containers and images that only these hosts can reach.",
+        parameters: &[&[host_selector::REQUIRED]],
+        problems: &[ProblemKind::NotFound, ProblemKind::Conflict],
+        handler: handler!(of_hosts),
+        ..OF_HOST
+    },
+    Operation {
         path: "/v1/clusters/{cluster}/stranded",
         id: "listStrandedInCluster",
         tag: "clusters",
@@ -57,6 +66,16 @@ async fn of_host(call: Call) -> Result<HttpResponse, Problem> {
     let _permit = call.api.query_permit().await?;
     let view = move || stranded(&fleet, |store| store.hosts.iter().eq([&id]));
     Ok(HttpResponse::Ok().json(in_background(view).await?))
+}
+
+async fn of_hosts(call: Call) -> Result<HttpResponse, Problem> {
+    let fleet = reading(&call).await?.fleet;
+    let hosts = host_selector::in_query(&call, &fleet, "host")?.unwrap_or_default();
+    let _permit = call.api.query_permit().await?;
+    let is_private = move |store: &Datastore| {
+        !store.hosts.is_empty() && store.hosts.iter().all(|id| hosts.contains(id))
+    };
+    Ok(HttpResponse::Ok().json(in_background(move || stranded(&fleet, is_private)).await?))
 }
 
 async fn of_cluster(call: Call) -> Result<HttpResponse, Problem> {

@@ -3,6 +3,7 @@
 use crate::show;
 use berth_metrics::fleet::{FleetMetrics, Gauges};
 use berth_metrics::{Error, Registry, exposition};
+use berth_model::rolling::RollingState;
 use berth_model::{EndpointId, Resources};
 use berth_scheduler::Fleet;
 use berth_scheduler_core::headroom::{self, Headroom};
@@ -44,6 +45,14 @@ fn clusters(fleet: &Fleet, metrics: &FleetMetrics) {
         metrics.cluster_placements.set(&labels, sums.placed.into());
         metrics.cluster_brake.set(&labels, fleet.is_braked(cluster.id).into());
         metrics.cluster_armed.set(&labels, fleet.availability_policy(cluster.id).armed.into());
+        let rolling = fleet.rolling_maintenance(cluster.id);
+        for state in RollingState::ALL {
+            let is_current = rolling.is_some_and(|it| it.state == state);
+            metrics.cluster_rolling_state.set(&[&cluster.name, state.name()], is_current.into());
+        }
+        for host in rolling.iter().flat_map(|rolling| &rolling.hosts) {
+            metrics.cluster_rolling_hosts.increment(&[&cluster.name, host.phase.name()]);
+        }
         for (condition, count) in show::host_conditions(fleet, cluster) {
             metrics.cluster_hosts.set(&[&cluster.name, &condition], count as f64);
         }

@@ -2,8 +2,8 @@
 
 use crate::show;
 use berth_model::availability::{Finding, Incident};
-use berth_model::view::{AttentionView, ClusterSummaryView, ReplicasView};
-use berth_model::{ContainerVm, EndpointId, Rule, VmState};
+use berth_model::view::{AttentionView, ClusterSummaryView, ReplicasView, RollingState};
+use berth_model::{Cluster, ContainerVm, EndpointId, Rule, VmState};
 use berth_scheduler::Fleet;
 use berth_scheduler_core::fleet::Downtime;
 use std::sync::Arc;
@@ -27,6 +27,7 @@ pub fn of_cell(
     limited([
         cell(fleet, replicas),
         clusters.iter().filter_map(|summary| cluster(fleet, summary)).collect(),
+        stopped_maintenance(fleet),
         hosts(fleet),
         datastores.collect(),
         down_vms(fleet, EndpointId::SYSTEM),
@@ -101,6 +102,20 @@ fn cluster(fleet: &Fleet, summary: &ClusterSummaryView) -> Option<AttentionView>
         return None;
     };
     Some(item(critical, "cluster", &summary.name, text))
+}
+
+fn stopped_maintenance(fleet: &Fleet) -> Vec<AttentionView> {
+    let report = |cluster: &Cluster| {
+        let rolling =
+            fleet.rolling_maintenance(cluster.id).filter(|it| it.state == RollingState::Stopped)?;
+        Some(item(
+            false,
+            "cluster",
+            &cluster.name,
+            format!("its rolling maintenance has stopped: {}", rolling.reason),
+        ))
+    };
+    fleet.clusters().filter_map(report).collect()
 }
 
 fn hosts(fleet: &Fleet) -> Vec<AttentionView> {

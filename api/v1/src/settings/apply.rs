@@ -39,8 +39,9 @@ pub fn plan(
     let is_pruned = |key: &Key, record: &Record| {
         prune && !listed.contains_key(key) && fleet.extension(record).applied()
     };
-    let pruned = before.iter().filter(|(key, object)| is_pruned(key, &object.record));
-    let pruned = pruned.map(|(key, object)| (key.clone(), object.record.clone())).collect();
+    let records =
+        before.iter().filter_map(|(key, object)| Some((key.clone(), object.record.clone()?)));
+    let pruned = records.filter(|(key, record)| is_pruned(key, record)).collect();
     let plan = Plan::new(fleet, write, String::new());
     let mut apply = Apply { plan, fleet, before: &before, listed: &listed, pruned };
     apply.all(settings)?;
@@ -61,13 +62,14 @@ fn positions(settings: &Settings) -> Result<BTreeMap<Key, String>, Problem> {
     let rules = settings.rules.iter().map(|rule| {
         Key::owned(Kind::Rule, rule.endpoint.as_deref().unwrap_or(SYSTEM_ENDPOINT), &rule.name)
     });
-    let lists: [Vec<Key>; 6] = [
+    let lists: [Vec<Key>; 7] = [
         settings.clusters.iter().map(|it| Key::named(Kind::Cluster, &it.name)).collect(),
         settings.endpoints.iter().map(|it| Key::named(Kind::Endpoint, &it.name)).collect(),
         settings.volume_stores.iter().map(|it| key(Kind::VolumeStore, it)).collect(),
         settings.volume_schedules.iter().map(|it| key(Kind::VolumeSchedule, it)).collect(),
         settings.container_networks.iter().map(|it| key(Kind::ContainerNetwork, it)).collect(),
         rules.collect(),
+        settings.hosts.iter().map(|it| Key::named(Kind::Host, &it.name)).collect(),
     ];
     let mut positions = BTreeMap::new();
     for (index, key) in lists.into_iter().flat_map(|list| list.into_iter().enumerate()) {
@@ -96,6 +98,11 @@ struct Apply<'a> {
 impl Apply<'_> {
     fn all(&mut self, settings: Settings) -> Result<(), Problem> {
         self.clusters(settings.clusters)?;
+        for Named { name, body } in settings.hosts {
+            self.change(&Key::named(Kind::Host, &name), |plan| {
+                objects::label_host(plan, &name, body)
+            })?;
+        }
         self.endpoints(settings.endpoints)?;
         for store in settings.volume_stores {
             self.set(&key(Kind::VolumeStore, &store), |plan| {
@@ -143,6 +150,7 @@ impl Apply<'_> {
         }
         for Named { name, mut body } in clusters {
             body.availability.get_or_insert_default();
+            body.policy.0.failure_domain.get_or_insert(None);
             self.change(&Key::named(Kind::Cluster, &name), |plan| {
                 let id = plan.fleet.cluster_named(&name).ok_or_else(|| gone("cluster"))?.id;
                 objects::configure_cluster(plan, id, &body)
@@ -240,8 +248,11 @@ impl Apply<'_> {
         key: &Key,
         commands: impl FnOnce(&mut Plan) -> Result<Record, Problem>,
     ) -> Result<(), Problem> {
-        let marks =
-            self.before.get(key).is_none_or(|it| self.fleet.extension(&it.record).applied());
+        let marks = self
+            .before
+            .get(key)
+            .and_then(|it| it.record.as_ref())
+            .is_none_or(|it| self.fleet.extension(it).applied());
         self.change(key, |plan| {
             let record = commands(plan)?;
             if !marks {

@@ -4,9 +4,9 @@
 //! validation rejects unknown fields. Serde cannot, because these types flatten their parts.
 
 use berth_model::view::{
-    AvailabilityPatch, ContainerNetworkRequest, DockerSettings, EndpointPolicyPatch,
-    EndpointSettings, FailoverRequest, PolicyRequest, RulePut, RuleRequest, VolumeScheduleRequest,
-    VolumeStoreRequest, bounds,
+    AvailabilityPatch, ContainerNetworkRequest, DiskLimitsView, DockerSettings,
+    EndpointPolicyPatch, EndpointSettings, FailoverRequest, PolicyOptions, PolicyRequest, RulePut,
+    RuleRequest, VolumeScheduleRequest, VolumeStoreRequest, bounds,
 };
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Deserialize, Serialize};
@@ -41,6 +41,18 @@ pub struct Settings {
     #[serde(default)]
     #[schemars(length(max = OBJECTS_MAX))]
     pub rules: Vec<RuleRequest>,
+    #[serde(default)]
+    #[schemars(length(max = OBJECTS_MAX))]
+    pub hosts: Vec<Named<HostBody>>,
+}
+
+/// The labels that operators set on a host.
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "HostSettings", extend("additionalProperties" = false))]
+pub struct HostBody {
+    #[serde(default)]
+    #[schemars(schema_with = "bounds::labels")]
+    pub labels: BTreeMap<String, String>,
 }
 
 /// An object of the cell.
@@ -73,7 +85,7 @@ pub struct Put<T, V> {
 /// A placement policy whose CPU model may have flags, as in a scheduler's configuration.
 #[derive(Default, PartialEq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Policy(pub PolicyRequest);
+pub struct Policy(pub PolicyOptions);
 
 /// A placement policy, either as top-level members or in `policy`, where `GET` shows it.
 #[derive(Deserialize)]
@@ -99,6 +111,8 @@ pub struct EndpointBody {
     pub settings: EndpointSettings,
     #[serde(flatten)]
     pub docker: DockerSettings,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub disk_limits: Option<DiskLimitsView>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image_store: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -205,6 +219,12 @@ fn policy(generator: &mut SchemaGenerator) -> Value {
     let model = &mut schema["properties"]["cpu_model"];
     model["pattern"] = "^[A-Za-z0-9][A-Za-z0-9_.-]*(,[+-][A-Za-z0-9_.-]+)*$".into();
     model["maxLength"] = json!(512);
+    let mut level = name(
+        "Tolerate the loss of any one fault domain at this level, such as `rack`. If absent, a `PUT` \
+         keeps the level while `admission` stays `host-failures` with a count of 1.",
+    );
+    level["type"] = json!(["string", "null"]);
+    schema["properties"]["failure_domain"] = level;
     schema
 }
 
@@ -247,6 +267,7 @@ fn endpoint(generator: &mut SchemaGenerator) -> Value {
     policy["description"] = "The limits beyond the quota. An omitted field means no limit.".into();
     remove(&mut policy, "image_store");
     schema["properties"]["policy"] = policy;
+    schema["properties"]["disk_limits"] = inline::<DiskLimitsView>(generator);
     schema["properties"]["image_store"] = name("Name or id of the datastore for new images.");
     schema
 }

@@ -18,6 +18,7 @@ use std::fmt;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
     Cluster,
+    Host,
     Endpoint,
     VolumeStore,
     VolumeSchedule,
@@ -29,6 +30,7 @@ impl Kind {
     const fn name(self) -> &'static str {
         match self {
             Kind::Cluster => "cluster",
+            Kind::Host => "host",
             Kind::Endpoint => "endpoint",
             Kind::VolumeStore => "volume-store",
             Kind::VolumeSchedule => "volume-schedule",
@@ -69,7 +71,8 @@ impl fmt::Display for Key {
 
 #[derive(PartialEq)]
 pub struct Object {
-    pub record: Record,
+    /// `None` for a host, which an apply neither creates nor removes.
+    pub record: Option<Record>,
     settings: Value,
 }
 
@@ -84,6 +87,10 @@ pub fn objects(fleet: &Fleet) -> Result<Objects, Problem> {
             json!(AvailabilityPolicyView::of(fleet.availability_policy(cluster.id)));
         let object = object::<Named<ClusterBody>>(Record::Cluster(cluster.id), view)?;
         all.insert(Key::named(Kind::Cluster, &cluster.name), object);
+    }
+    for host in fleet.hosts() {
+        let settings = json!({"name": host.facts.name, "labels": host.meta.labels});
+        all.insert(Key::named(Kind::Host, &host.facts.name), Object { record: None, settings });
     }
     add_rules(fleet, EndpointId::SYSTEM, &mut all);
     for endpoint in fleet.endpoints().filter(|endpoint| !endpoint.deleting) {
@@ -129,7 +136,7 @@ fn add_rules(fleet: &Fleet, owner: EndpointId, all: &mut Objects) {
         let endpoint = (owner != EndpointId::SYSTEM).then_some(meta.endpoint);
         let request =
             RuleRequest { name, endpoint, labels: meta.labels, select, each, weight, rule };
-        all.insert(key, Object { record: Record::Rule(stored.id), settings: json!(request) });
+        all.insert(key, Object { record: Some(Record::Rule(stored.id)), settings: json!(request) });
     }
 }
 
@@ -145,13 +152,15 @@ fn object<T: Serialize + DeserializeOwned>(record: Record, view: Value) -> Resul
     let failed = |error: serde_json::Error| {
         Problem::new(ProblemKind::Internal, format!("cannot export the settings: {error}"))
     };
-    Ok(Object { record, settings: settings.map_err(failed)? })
+    Ok(Object { record: Some(record), settings: settings.map_err(failed)? })
 }
 
 /// Groups the objects into the lists of [`super::bodies::Settings`].
 pub fn document(objects: Objects) -> BTreeMap<String, Vec<Value>> {
     let mut lists: BTreeMap<String, Vec<Value>> = BTreeMap::new();
-    for (key, object) in objects {
+    let is_set =
+        |(key, it): &(Key, Object)| key.kind != Kind::Host || it.settings["labels"] != json!({});
+    for (key, object) in objects.into_iter().filter(is_set) {
         lists.entry(key.kind.list()).or_default().push(object.settings);
     }
     lists

@@ -1,6 +1,6 @@
 //! Plans the commands that create or configure one object.
 
-use super::bodies::{ClusterBody, EndpointBody};
+use super::bodies::{ClusterBody, EndpointBody, HostBody};
 use super::plan::{Plan, within};
 use crate::clusters::{self, gone};
 use crate::errors::Problem;
@@ -19,7 +19,7 @@ pub fn create_cluster(
 ) -> Result<ClusterId, Problem> {
     let id = ClusterId::from_bytes(plan.write.derive_short(&format!("cluster id {name}")));
     // `CreateCluster` has no field for `published_ports`, so `configure_cluster` sets it.
-    let request = PolicyRequest { published_ports: None, ..body.policy.0.clone() };
+    let request = PolicyRequest { published_ports: None, ..body.policy.0.policy.clone() };
     let policy = policies::policy_of_new(&plan.fleet, request);
     policy
         .and_then(|policy| {
@@ -53,6 +53,17 @@ pub fn configure_cluster(
     set.and_then(|set| plan.push(set)).map_err(|problem| within("failover_clusters", problem))
 }
 
+/// Replaces the labels that operators have set on a host.
+pub fn label_host(plan: &mut Plan, name: &str, body: HostBody) -> Result<(), Problem> {
+    let missing = || Problem::not_found(format!("no host `{name}`")).at("name");
+    let host = plan.fleet.host_named(name).ok_or_else(missing)?;
+    let removed = host.meta.labels.keys().map(|name| (name.clone(), None));
+    let labels =
+        removed.chain(body.labels.into_iter().map(|(name, value)| (name, Some(value)))).collect();
+    let set = CommandBody::ChangeHosts { hosts: [host.id].into(), maintenance: None, labels };
+    plan.push(set).map_err(|problem| within("labels", problem))
+}
+
 pub fn create_endpoint(
     plan: &mut Plan,
     name: &str,
@@ -77,6 +88,7 @@ pub fn with_defaults(endpoint: &Endpoint, mut body: EndpointBody) -> EndpointBod
     docker.builder_image.get_or_insert(builder.image);
     body.settings.cold_boot.get_or_insert(blank.boots_cold());
     body.policy.get_or_insert_default();
+    body.disk_limits.get_or_insert_default();
     body
 }
 
@@ -95,6 +107,10 @@ pub fn configure_endpoint(
     let docker = changed(&current, body.docker.clone());
     if docker != DockerSettings::default() {
         plan.push(endpoints::docker_command(&current, docker))?;
+    }
+    let disk_limits = current.extension.disk_limits().into();
+    if let Some(limits) = body.disk_limits.filter(|limits| *limits != disk_limits) {
+        plan.push(endpoints::disk_limits_command(id, limits))?;
     }
     let image_store = body.image_store.as_ref().map(|name| lookup::datastore(&plan.fleet, name));
     let image_store = image_store.transpose().map_err(|problem| within("image_store", problem))?;

@@ -3,7 +3,7 @@
 use super::super::page::revision;
 use super::{cell_name, cluster_name, endpoint_name, host_name};
 use berth_api_operations::outcome::rejection_message;
-use berth_model::mobility::{Manner, Migration, MigrationBlocker, MigrationOutcome, Move};
+use berth_model::mobility::{Manner, Migration, MigrationOutcome, Move};
 use berth_model::view::{
     AdviceView, HostDrainView, ImbalanceView, LeavingState, LeavingView, MigrationView,
     ProposalView, ProposedMoveView,
@@ -81,7 +81,7 @@ fn leaving(fleet: &Fleet, id: ContainerId, status: &Leaving) -> LeavingView {
             (LeavingState::Waiting, None, Some(why))
         }
         Leaving::Failed { why, .. } => (LeavingState::Failed, None, Some(why.clone())),
-        Leaving::Held(rejection) if is_transient(rejection) => {
+        Leaving::Held(rejection @ Rejection::Immovable { why, .. }) if why.is_transient() => {
             (LeavingState::Waiting, None, Some(rejection_message(fleet, rejection)))
         }
         Leaving::Held(rejection) => {
@@ -95,36 +95,6 @@ fn leaving(fleet: &Fleet, id: ContainerId, status: &Leaving) -> LeavingView {
         to: route.map(|route| host_name(fleet, route.to)),
         manner: route.map(|route| route.manner),
         why,
-    }
-}
-
-/// Returns true if the reason that a migration was rejected will go away without an operator's
-/// action, for example because the VM is still starting.
-fn is_transient(rejection: &Rejection) -> bool {
-    let Rejection::Immovable { why, .. } = rejection else { return false };
-    match **why {
-        MigrationBlocker::NotRunning
-        | MigrationBlocker::Starting
-        | MigrationBlocker::Stopping
-        | MigrationBlocker::Moving
-        | MigrationBlocker::Recovering
-        | MigrationBlocker::VolumeBusy { .. }
-        | MigrationBlocker::Clearing { .. }
-        | MigrationBlocker::Limit { .. } => true,
-        MigrationBlocker::SourceSilent
-        | MigrationBlocker::Pinned
-        | MigrationBlocker::OtherCpuModel { .. }
-        | MigrationBlocker::PinnedToCluster
-        | MigrationBlocker::ClusterNotAllowed { .. }
-        | MigrationBlocker::Never
-        | MigrationBlocker::Paused
-        | MigrationBlocker::AlreadyThere { .. }
-        | MigrationBlocker::Unlike { .. }
-        | MigrationBlocker::DiskStays { .. }
-        | MigrationBlocker::Refused { .. }
-        | MigrationBlocker::LeavesBehind { .. }
-        | MigrationBlocker::Nowhere(_)
-        | MigrationBlocker::Disarmed => false,
     }
 }
 

@@ -30,6 +30,7 @@ pub fn cluster(fleet: &Fleet, cluster: &Cluster) -> ClusterView {
         charged: resources(charged),
         failover_clusters: cluster.failover_clusters.as_ref().map(|ids| cluster_names(fleet, ids)),
         draining: cluster.drain.is_some(),
+        rolling_maintenance: fleet.rolling_maintenance(cluster.id).map(|rolling| rolling.state),
     }
 }
 
@@ -46,6 +47,7 @@ fn policy(fleet: &Fleet, cluster: &Cluster) -> PolicyView {
     let admission = match &cluster.policy.admission {
         Admission::Off => AdmissionView::Off,
         Admission::HostFailures { count } => AdmissionView::HostFailures { count: *count },
+        Admission::DomainFailure { .. } => AdmissionView::HostFailures { count: 1 },
         Admission::Percentage { cpu, memory } => {
             AdmissionView::Percentage { cpu_permille: cpu.0, memory_permille: memory.0 }
         }
@@ -76,6 +78,7 @@ pub fn endpoint(fleet: &Fleet, endpoint: &Endpoint) -> EndpointView {
         builder_image: endpoint.builder().image,
         builder_cpu_millis: endpoint.builder().cpu.0,
         builder_memory_bytes: endpoint.builder().memory.0,
+        disk_limits: endpoint.extension.disk_limits().into(),
         quota: QuotaView {
             cpu_millis: endpoint.quota.cpu.map(|cpu| cpu.0),
             memory_bytes: endpoint.quota.memory.map(|memory| memory.0),

@@ -53,7 +53,7 @@ fn subjects(fleet: &Fleet, rule: &Rule) -> u64 {
     };
     let placed = fleet.containers_under(owner).filter(|vm| vm.state.charged().is_some());
     let vms = placed.filter(|vm| applies_to(vm.endpoint(), vm.labels())).count();
-    let reservations = fleet.reservations_of(EndpointId::SYSTEM);
+    let reservations = fleet.reservations_of(owner);
     let reservations = reservations
         .filter(|reservations| applies_to(reservations.meta.endpoint, &reservations.wish.labels))
         .count();

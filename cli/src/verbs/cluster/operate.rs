@@ -2,26 +2,28 @@
 
 use super::incident;
 use crate::verbs::connection::Connection;
+use crate::verbs::placement::demand::parse_label;
 use crate::verbs::rejection::with_host_reasons;
-use crate::verbs::{drain, get, mobility, output};
+use crate::verbs::{drain, get, mobility, output, selector};
 use anyhow::{Context, Result};
 use berth_local_cell::power;
 
 use berth_client::WriteOptions;
 use berth_client::view::{
-    ClusterRequest, DatastoreChange, FailoverRequest, HostPatch, PolicyRequest,
+    ClusterRequest, DatastoreChange, FailoverRequest, HostChange, HostPatch, PolicyRequest,
 };
 
-/// Stop or resume new placements on a host.
+/// Stop or resume new placements on hosts.
 ///
-/// Container VMs on the host keep running. Use `berth host drain` to move them.
+/// Container VMs on the hosts keep running. Use `berth host drain` to move them.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
     berth maintenance h1\n  \
-    berth maintenance h1 --off")]
+    berth maintenance rack=r1 --off")]
 pub struct MaintenanceArguments {
-    /// Name or ID of the host.
-    host: String,
+    /// Names or IDs of the hosts, or selectors such as rack=r1.
+    #[arg(required = true)]
+    hosts: Vec<String>,
     /// Leave maintenance mode.
     #[arg(long)]
     off: bool,
@@ -38,17 +40,37 @@ pub enum HostVerb {
         #[command(flatten)]
         connection: Connection,
     },
-    /// Move all container VMs off a host and stop new placements on it.
+    /// Move all container VMs off hosts and stop new placements on them.
     ///
-    /// The host stays drained until `berth host undrain`.
+    /// No container VM moves between these hosts. They stay drained until `berth host undrain`.
     #[command(after_help = "Examples:\n  \
         berth host drain h1\n  \
-        berth host drain h1 --timeout 10m")]
+        berth host drain rack=r1 --timeout 10m")]
     Drain(mobility::drain::Arguments),
-    /// Return a host to service after a drain, shutdown or maintenance.
+    /// Return hosts to service after a drain, shutdown or maintenance.
     Undrain {
-        /// Name or ID of the host.
-        host: String,
+        /// Names or IDs of the hosts, or selectors such as rack=r1.
+        #[arg(required = true)]
+        hosts: Vec<String>,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// Set or remove labels of hosts.
+    ///
+    /// A label in a host's configuration can be changed only there.
+    #[command(group = clap::ArgGroup::new("changes").required(true).multiple(true), after_help = "Examples:\n  \
+        berth host label h1 h2 --set tier=gold\n  \
+        berth host label rack=r1 --remove tier")]
+    Label {
+        /// Names or IDs of the hosts, or selectors such as rack=r1.
+        #[arg(required = true)]
+        hosts: Vec<String>,
+        /// Label to set, as name=value (repeatable).
+        #[arg(long, value_name = "LABEL", value_parser = parse_label, group = "changes")]
+        set: Vec<(String, String)>,
+        /// Name of a label to remove (repeatable).
+        #[arg(long, value_name = "NAME", group = "changes")]
+        remove: Vec<String>,
         #[command(flatten)]
         connection: Connection,
     },
@@ -142,6 +164,10 @@ berth cluster failover east --none")]
         connection: Connection,
     },
     UpgradeHosts(mobility::upgrade::Arguments),
+    Rolling {
+        #[command(subcommand)]
+        verb: mobility::rolling::Verb,
+    },
     /// Delete a cluster that has no hosts.
     Delete {
         /// Name or ID of the cluster.
@@ -180,19 +206,40 @@ pub enum DatastoreVerb {
 const OPTIONS: WriteOptions = WriteOptions::NONE;
 
 pub async fn maintenance(arguments: MaintenanceArguments) -> Result<()> {
-    let MaintenanceArguments { host, off, connection } = arguments;
+    let MaintenanceArguments { hosts, off, connection } = arguments;
+    let Some(host) = selector::single_host(&hosts) else {
+        let mut change = HostChange::default();
+        change.maintenance = Some(!off);
+        return change_hosts(&hosts, &change, &connection).await;
+    };
     let patch = HostPatch { maintenance: !off };
-    let response = connection.client()?.patch_host(&host, &patch, &OPTIONS).await;
+    let response = connection.client()?.patch_host(host, &patch, &OPTIONS).await;
     let view = with_host_reasons(response).with_context(|| format!("`{host}` was not changed"))?;
     get::print(&get::HOSTS, &view, connection.output)
+}
+
+async fn change_hosts(
+    hosts: &[String],
+    change: &HostChange,
+    connection: &Connection,
+) -> Result<()> {
+    let response = connection.client()?.change_hosts(hosts, change, &OPTIONS).await;
+    let view = with_host_reasons(response).context("no host was changed")?;
+    get::print_all(&get::HOSTS, view.items, connection.output)
 }
 
 pub async fn host(verb: HostVerb) -> Result<()> {
     match verb {
         HostVerb::Status { host, connection } => mobility::drain::status(&host, &connection).await,
         HostVerb::Drain(arguments) => mobility::drain::drain(arguments).await,
-        HostVerb::Undrain { host, connection } => {
-            maintenance(MaintenanceArguments { host, off: true, connection }).await
+        HostVerb::Undrain { hosts, connection } => {
+            maintenance(MaintenanceArguments { hosts, off: true, connection }).await
+        }
+        HostVerb::Label { hosts, set, remove, connection } => {
+            let mut change = HostChange::default();
+            change.labels.extend(remove.into_iter().map(|name| (name, None)));
+            change.labels.extend(set.into_iter().map(|(name, value)| (name, Some(value))));
+            change_hosts(&hosts, &change, &connection).await
         }
         HostVerb::Shutdown(arguments) => mobility::drain::shut_down(arguments, false).await,
         HostVerb::Reboot(arguments) => mobility::drain::shut_down(arguments, true).await,
@@ -245,6 +292,7 @@ pub async fn cluster(verb: ClusterVerb) -> Result<()> {
                 .with_context(|| format!("`{cluster}` was not changed"))?;
             get::print(&get::CLUSTERS, &view, connection.output)
         }
+        ClusterVerb::Rolling { verb } => mobility::rolling::run(verb).await,
         ClusterVerb::UpgradeHosts(arguments) => mobility::upgrade::run(arguments).await,
         ClusterVerb::Delete { cluster, connection } => {
             with_host_reasons(connection.client()?.delete_cluster(&cluster, &OPTIONS).await)

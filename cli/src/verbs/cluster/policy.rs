@@ -9,7 +9,7 @@ use crate::verbs::rejection::with_host_reasons;
 use anyhow::{Context, Result};
 use berth_cli_base::units::{parse_bytes, parse_cpus};
 use berth_client::WriteOptions;
-use berth_client::view::{AdmissionView, PolicyRequest, PolicyView, PortHosts};
+use berth_client::view::{AdmissionView, PolicyOptions, PolicyRequest, PolicyView, PortHosts};
 use berth_model::Strategy;
 
 /// Change a cluster's placement policy.
@@ -19,11 +19,12 @@ use berth_model::Strategy;
 pub enum Verb {
     /// Change the given settings and keep the others.
     ///
-    /// --tolerate, --keep, --failover-hosts and --slot-cpus each select a method of admission
+    /// --tolerate, --tolerate-domain, --keep, --failover-hosts and --slot-cpus each select a method of admission
     /// control, and exclude each other.
     #[command(after_help = "Examples:\n  \
         berth policy set default --strategy pack --cpu-overcommit 8\n  \
-        berth policy set default --tolerate 1")]
+        berth policy set default --tolerate 1\n  \
+        berth policy set default --tolerate-domain rack")]
     Set(Box<Set>),
 }
 
@@ -55,6 +56,9 @@ pub struct Set {
     /// Keep failover capacity for this many host failures, 1 or 2. 0 disables admission control.
     #[arg(long, value_name = "HOSTS", group = "admission")]
     tolerate: Option<u8>,
+    /// Keep failover capacity for the loss of any one fault domain at this level, such as rack.
+    #[arg(long, value_name = "LEVEL", group = "admission")]
+    tolerate_domain: Option<String>,
     /// Keep these shares of the cluster's CPU and memory as failover capacity, in thousandths, such
     /// as 250,250.
     #[arg(long, value_name = "CPU,MEMORY", value_parser = parse_shares, group = "admission")]
@@ -176,6 +180,9 @@ impl Set {
             (None, None, None) if !self.failover_hosts.is_empty() => {
                 AdmissionView::FailoverHosts { hosts: self.failover_hosts.clone() }
             }
+            (None, None, None) if self.tolerate_domain.is_some() => {
+                AdmissionView::HostFailures { count: 1 }
+            }
             (None, None, None) => return Ok(None),
         };
         Ok(Some(admission))
@@ -197,8 +204,13 @@ pub async fn run(verb: Verb) -> Result<()> {
     let current = client.policy(&set.cluster).await?;
     let options =
         WriteOptions { if_match: Some(current.meta.modified.clone()), ..WriteOptions::default() };
-    let request = set.apply_to(current.policy)?;
-    let response = client.set_policy(&set.cluster, &request, &options).await;
+    let mut request = PolicyOptions::default();
+    // Older schedulers do not know `failure_domain`, so send it only if it may change.
+    let has_domain = set.tolerate_domain.is_some() || current.policy.failure_domain.is_some();
+    request.failure_domain =
+        (has_domain && set.admission()?.is_some()).then(|| set.tolerate_domain.clone());
+    request.policy = set.apply_to(current.policy)?;
+    let response = client.set_policy_with(&set.cluster, &request, &options).await;
     let view = with_host_reasons(response)
         .with_context(|| format!("the policy of `{}` was not changed", set.cluster))?;
     get::print(&get::POLICIES, &view, set.connection.output)

@@ -180,7 +180,7 @@ async fn provision(
     if is_upgraded {
         policy.requests_per_second.get_or_insert(Some(REQUESTS_PER_SECOND));
     }
-    let view = set_policy(client, created.clone(), &policy, &arguments.defaults).await?;
+    let view = set_policy(client, created.clone(), &policy, &arguments.defaults, &[]).await?;
     let mut store =
         VolumeStoreRequest { datastore: arguments.volume_datastore.clone(), ..Default::default() };
     store.class = store.datastore.is_none().then(|| StorePlace::ANY_CLASS.to_owned());
@@ -224,7 +224,7 @@ async fn set(arguments: Set) -> Result<()> {
     // Patch the endpoint's policy before its defaults and quota. The policy names clusters,
     // registries and datastores, so it is the most likely to be rejected, and a rejection then
     // leaves the endpoint unchanged.
-    let view = set_policy(&client, view, &policy.patch(&unset), &defaults)
+    let view = set_policy(&client, view, &policy.patch(&unset), &defaults, &unset)
         .await
         .with_context(not_changed_message)?;
     let patch = EndpointPatch {
@@ -240,15 +240,20 @@ async fn set(arguments: Set) -> Result<()> {
     get::print(&get::ENDPOINTS, &view, connection.output)
 }
 
-/// Patches the endpoint's policy and Docker settings, skipping empty patches.
+/// Patches the endpoint's policy, disk limits and Docker settings, skipping empty patches.
 async fn set_policy(
     client: &Client,
     mut view: EndpointView,
     policy: &EndpointPolicyPatch,
     defaults: &Defaults,
+    unset: &[Setting],
 ) -> Result<EndpointView> {
     if *policy != EndpointPolicyPatch::default() {
         view = with_host_reasons(client.patch_endpoint_policy(&view.id, policy, &OPTIONS).await)?;
+    }
+    let limits = defaults.disk_limits(view.disk_limits, unset);
+    if limits != view.disk_limits {
+        view = with_host_reasons(client.put_disk_limits(&view.id, &limits, &OPTIONS).await)?;
     }
     let mut settings = DockerSettings::default();
     settings.placement_labels = defaults.placement_labels;

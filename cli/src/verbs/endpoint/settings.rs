@@ -1,7 +1,7 @@
 //! The flags of `berth endpoint create` and `set`, and their conversion to requests.
 
 use berth_cli_base::units::{parse_bytes, parse_cpus};
-use berth_client::view::{EndpointPolicyPatch, QuotaPatch, QuotaView};
+use berth_client::view::{DiskLimitsView, EndpointPolicyPatch, QuotaPatch, QuotaView};
 use berth_model::PortRange;
 
 /// Defaults for an endpoint's container VMs.
@@ -39,6 +39,33 @@ pub struct Defaults {
     /// Memory of the builder VM. The default is 2g.
     #[arg(long, value_name = "MEMORY", value_parser = parse_bytes)]
     pub builder_memory: Option<u64>,
+    /// Bytes per second that each new container VM may read from its disks, such as 100m.
+    #[arg(long, value_name = "RATE", value_parser = parse_bytes)]
+    disk_read_bps: Option<u64>,
+    /// Bytes per second that each new container VM may write to its disks, such as 50m.
+    #[arg(long, value_name = "RATE", value_parser = parse_bytes)]
+    disk_write_bps: Option<u64>,
+    /// Disk reads per second of each new container VM.
+    #[arg(long, value_name = "RATE")]
+    disk_read_iops: Option<u64>,
+    /// Disk writes per second of each new container VM.
+    #[arg(long, value_name = "RATE")]
+    disk_write_iops: Option<u64>,
+}
+
+impl Defaults {
+    /// Returns `limits` as changed by the flags.
+    pub fn disk_limits(&self, mut limits: DiskLimitsView, unset: &[Setting]) -> DiskLimitsView {
+        for (limit, flag, setting) in [
+            (&mut limits.read_bytes_per_second, self.disk_read_bps, Setting::DiskReadBps),
+            (&mut limits.write_bytes_per_second, self.disk_write_bps, Setting::DiskWriteBps),
+            (&mut limits.reads_per_second, self.disk_read_iops, Setting::DiskReadIops),
+            (&mut limits.writes_per_second, self.disk_write_iops, Setting::DiskWriteIops),
+        ] {
+            *limit = setting.patch(flag, unset).unwrap_or(*limit);
+        }
+        limits
+    }
 }
 
 /// Resource limits of an endpoint.
@@ -130,6 +157,10 @@ pub enum Setting {
     PortRange,
     Registry,
     ImageStore,
+    DiskReadBps,
+    DiskWriteBps,
+    DiskReadIops,
+    DiskWriteIops,
 }
 
 impl Setting {

@@ -55,6 +55,8 @@ fn settings(
     };
     let stores: Vec<String> = volume_stores.iter().map(store).collect();
     let networks: Vec<String> = container_networks.iter().map(|it| it.name.clone()).collect();
+    let disks = endpoint.disk_limits;
+    let limit = |rate: Option<String>| list(rate.as_slice(), "unlimited");
     let rate = policy.requests_per_second.map(|rate| rate.to_string());
     vec![
         ("name", endpoint.name.clone()),
@@ -71,6 +73,10 @@ fn settings(
         ("default cpus", units::cpus(endpoint.default_cpu_millis)),
         ("default memory", units::bytes(endpoint.default_memory_bytes)),
         ("default disk", units::bytes(endpoint.default_disk_bytes)),
+        ("disk read bytes per second", limit(disks.read_bytes_per_second.map(units::bytes))),
+        ("disk write bytes per second", limit(disks.write_bytes_per_second.map(units::bytes))),
+        ("disk reads per second", limit(disks.reads_per_second.map(|it| it.to_string()))),
+        ("disk writes per second", limit(disks.writes_per_second.map(|it| it.to_string()))),
         ("cold boot", endpoint.cold_boot.to_string()),
         ("placement labels", endpoint.placement_labels.to_string()),
         ("privileged containers", endpoint.privileged.to_string()),

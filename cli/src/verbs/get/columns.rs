@@ -75,7 +75,10 @@ pub const POLICIES: Columns<ClusterPolicyView> = Columns {
                 policy.memory_reserve_permille,
                 policy.disk_reserve_permille
             ),
-            admission(&policy.admission),
+            policy
+                .failure_domain
+                .as_ref()
+                .map_or_else(|| admission(&policy.admission), |level| format!("1 {level} failure")),
             if policy.preemption { "yes" } else { "no" }.to_owned(),
             match policy.published_ports {
                 PortHosts::EveryHost => "every host",

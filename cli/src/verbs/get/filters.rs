@@ -17,10 +17,13 @@ pub struct Filters {
     /// List only objects in this cluster. Applies to container VMs, hosts, migrations and placements.
     #[arg(long)]
     cluster: Option<String>,
-    /// List only objects on this host. Applies to container VMs, datastores, networks, migrations
-    /// and placements.
+    /// List only objects on these hosts, such as h1,h2 or rack=r1. Applies to container VMs,
+    /// datastores, networks, migrations and placements.
     #[arg(long)]
     host: Option<String>,
+    /// The selectors of a list of hosts.
+    #[arg(skip)]
+    pub hosts: Vec<String>,
     /// List only objects that use this datastore. Applies to container VMs, hosts and volumes.
     #[arg(long)]
     datastore: Option<String>,
@@ -86,6 +89,7 @@ impl Filters {
         options.datastore.clone_from(&self.datastore);
         options.condition.clone_from(&self.condition);
         options.search.clone_from(&self.search);
+        options.hosts.clone_from(&self.hosts);
         options.by_name = self.limit.is_some() && own_filters(kind).contains(&"--search");
         (query, options)
     }

@@ -2,7 +2,7 @@
 
 mod columns;
 mod filters;
-mod watch;
+pub mod watch;
 
 pub use columns::{
     BACKUPS, CLUSTERS, CONTAINER_NETWORKS, CONTAINER_VMS, Columns, DATASTORES, ENDPOINTS, HOSTS,
@@ -29,6 +29,7 @@ const PAGE_MAX: u32 = 1000;
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
     berth get hosts\n  \
+    berth get hosts rack=r1\n  \
     berth get container-vms --label app=web --watch\n  \
     berth get container-vms --host h1 --state running --limit 20\n  \
     berth get volumes data --output json")]
@@ -36,8 +37,10 @@ pub struct Arguments {
     /// Kind of object.
     #[arg(value_enum)]
     kind: Kind,
-    /// Name, ID or ID prefix of one object [default: list all].
-    object: Option<String>,
+    /// Name, ID or ID prefix of one object [default: list all]. For hosts, also several names, or
+    /// selectors such as rack=r1.
+    #[arg(value_name = "OBJECT")]
+    objects: Vec<String>,
     #[command(flatten)]
     filters: Filters,
     /// Accept a possibly stale response from any replica, even if the cell has no leader.
@@ -102,8 +105,14 @@ impl Kind {
     }
 }
 
-pub async fn run(arguments: Arguments) -> Result<()> {
-    let is_single_object = arguments.object.is_some() || arguments.kind == Kind::Cell;
+pub async fn run(mut arguments: Arguments) -> Result<()> {
+    if arguments.kind == Kind::Hosts && super::selector::single_host(&arguments.objects).is_none() {
+        arguments.filters.hosts = std::mem::take(&mut arguments.objects);
+    }
+    if let [_, second, ..] = &arguments.objects[..] {
+        bail!("`{second}`: name one object, or list them all and filter the list");
+    }
+    let is_single_object = !arguments.objects.is_empty() || arguments.kind == Kind::Cell;
     arguments.filters.check(arguments.kind, is_single_object)?;
     let client = arguments.connection.client()?;
     let client = if arguments.stale { client.reading_stale() } else { client };
@@ -111,7 +120,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let command = GetCommand {
         client: &client,
         format,
-        object: arguments.object,
+        object: arguments.objects.pop(),
         filters: arguments.filters,
         stale: arguments.stale,
         has_more: Cell::new(false),

@@ -1,12 +1,12 @@
-//! `berth host drain`, `shutdown`, `reboot` and `status`: empty a host and report everything that
-//! remains on it.
+//! `berth host drain`, `shutdown`, `reboot` and `status`: empty hosts and report everything that
+//! remains on them.
 
 use crate::verbs::cluster::incident;
 use crate::verbs::connection::Connection;
-use crate::verbs::get;
 use crate::verbs::output::{self, Format};
 use crate::verbs::polling::retry_unavailable;
 use crate::verbs::rejection::with_host_reasons;
+use crate::verbs::{get, selector};
 use anyhow::{Context, Result, bail};
 use berth_cli_base::units::{self, parse_word, word};
 use berth_cli_base::{clock, progress};
@@ -21,8 +21,15 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct Arguments {
-    /// Name or ID of the host.
-    host: String,
+    /// Names or IDs of the hosts, or selectors such as rack=r1.
+    #[arg(required = true)]
+    hosts: Vec<String>,
+    #[command(flatten)]
+    waiting: Waiting,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+struct Waiting {
     /// Do not wait until the host is empty.
     #[arg(long)]
     no_wait: bool,
@@ -39,25 +46,56 @@ pub struct ShutdownArguments {
     /// [default: the cluster's policy].
     #[arg(long, value_parser = parse_word::<ShutdownPolicy>)]
     policy: Option<ShutdownPolicy>,
+    /// Name or ID of the host.
+    host: String,
     #[command(flatten)]
-    emptying: Arguments,
+    waiting: Waiting,
 }
 
 pub async fn drain(arguments: Arguments) -> Result<()> {
-    let (client, host) = (arguments.connection.client()?, &arguments.host);
+    let (client, Arguments { hosts, waiting }) =
+        (arguments.waiting.connection.client()?, arguments);
+    let Some(host) = selector::single_host(&hosts) else {
+        return drain_together(&client, &hosts, &waiting).await;
+    };
     let initial_status = with_host_reasons(client.drain_host(host, &WriteOptions::NONE).await)
         .with_context(|| format!("`{host}` was not drained"))?;
-    wait_and_show(&client, initial_status, &arguments).await
+    wait_and_show(&client, initial_status, &waiting).await
+}
+
+async fn drain_together(client: &Client, hosts: &[String], waiting: &Waiting) -> Result<()> {
+    let response = client.drain_hosts(hosts, &WriteOptions::NONE).await;
+    let mut views = with_host_reasons(response).context("no host was drained")?.items;
+    let seconds = if waiting.no_wait { 0 } else { waiting.timeout };
+    let (deadline, mut before) = (clock::now() + Duration::from_secs(seconds.into()), Vec::new());
+    while views.iter().any(is_in_progress) && clock::now() < deadline {
+        let left: Vec<LeavingView> = views.iter().flat_map(|view| view.left.clone()).collect();
+        report_changes(&std::mem::replace(&mut before, left.clone()), &left);
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let next =
+            retry_unavailable(Some(deadline), async || client.host_drains(hosts).await).await;
+        let next = next.context("cannot get the status of the drains")?.items;
+        // A selector may match more hosts now than when the drain began.
+        views =
+            next.into_iter().filter(|new| views.iter().any(|old| old.host == new.host)).collect();
+    }
+    let names: Vec<String> = views.iter().map(|view| view.host.clone()).collect();
+    report_stranded(&names.join(", "), client.stranded_on_hosts(hosts).await)?;
+    match waiting.connection.output {
+        Format::Table => views.iter().try_for_each(|view| show(view, Format::Table))?,
+        format @ (Format::Json | Format::Yaml) => output::structured(format, &views)?,
+    }
+    if waiting.no_wait { Ok(()) } else { views.iter().try_for_each(require_empty) }
 }
 
 pub async fn shut_down(arguments: ShutdownArguments, reboot: bool) -> Result<()> {
-    let ShutdownArguments { policy, emptying: drain_arguments } = arguments;
-    let (client, host) = (drain_arguments.connection.client()?, &drain_arguments.host);
+    let ShutdownArguments { policy, host, waiting } = arguments;
+    let (client, host) = (waiting.connection.client()?, &host);
     let request = ShutdownRequest { reboot, policy };
     let initial_status =
         with_host_reasons(client.shut_down_host(host, &request, &WriteOptions::NONE).await)
             .with_context(|| format!("cannot prepare `{host}` for shutdown"))?;
-    wait_and_show(&client, initial_status, &drain_arguments).await
+    wait_and_show(&client, initial_status, &waiting).await
 }
 
 pub async fn status(host: &str, connection: &Connection) -> Result<()> {
@@ -78,7 +116,7 @@ pub async fn status(host: &str, connection: &Connection) -> Result<()> {
 async fn wait_and_show(
     client: &Client,
     initial_status: HostDrainView,
-    arguments: &Arguments,
+    arguments: &Waiting,
 ) -> Result<()> {
     let format = arguments.connection.output;
     let seconds = if arguments.no_wait { 0 } else { arguments.timeout };

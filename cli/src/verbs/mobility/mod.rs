@@ -1,13 +1,13 @@
 //! `berth migrate`. The submodules hold the commands that move many container VMs: `host drain`,
-//! `cluster drain`, `cluster upgrade-hosts` and `balance`.
+//! `cluster drain`, `cluster rolling`, `cluster upgrade-hosts` and `balance`.
 //!
 //! Progress goes to standard error and results go to standard output. If a command is interrupted,
-//! the cell continues the migration or drain. `upgrade-hosts` is the exception, because the command
-//! itself drives the upgrade.
+//! the cell continues the migration, drain or maintenance.
 
 pub mod balance;
 pub mod cluster_drain;
 pub mod drain;
+pub mod rolling;
 pub mod upgrade;
 
 use super::connection::Connection;

@@ -1,45 +1,64 @@
-//! `berth cluster upgrade-hosts`: drains each host in turn, runs a command for it, and returns it
-//! to service.
+//! `berth cluster upgrade-hosts`: a tool for the cell's rolling maintenance, which runs a command for
+//! each drained host.
 //!
-//! Guarantees: the command runs only for an empty host, and only while all other hosts are
-//! connected. The first failure stops the upgrade and leaves that host drained. No state is stored:
-//! `--from` resumes an upgrade.
+//! Guarantees: the command runs only for a host that this process has claimed. Commands that are
+//! running when the maintenance stops are awaited and reported.
 
-use super::drain::{await_empty, require_empty};
+use super::drain::POLL_INTERVAL;
+use super::rolling::patch;
 use crate::verbs::connection::Connection;
 use crate::verbs::get;
 use crate::verbs::output::{self, Format};
-use crate::verbs::rejection::with_host_reasons;
+use crate::verbs::polling::retry_unavailable;
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use berth_cli_base::units::parse_seconds;
 use berth_cli_base::{clock, pages, progress};
-use berth_client::view::{HostPatch, HostView};
-use berth_client::{Client, ListQuery, WriteOptions};
-use std::cell::Cell;
+use berth_client::view::{
+    HostPhase, HostView, RollingAction, RollingHostRequest, RollingRequest, RollingState,
+    RollingView,
+};
+use berth_client::{Client, ClientError, ListQuery, WriteOptions};
+use berth_model::notation::escape_line;
+use berth_model::rolling::{RollingMaintenance, RollingOptions};
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use std::time::Duration;
 
 const HOST_VARIABLE: &str = "BERTH_UPGRADE_HOST";
+const OPTIONS: &WriteOptions = &WriteOptions::NONE;
 
 /// Run a rolling upgrade of a cluster's hosts.
 ///
-/// For each host in turn: drains the host, runs COMMAND on this machine, waits until the host is
-/// connected, and undrains it. COMMAND gets the host's name in BERTH_UPGRADE_HOST. The first
-/// failure stops the upgrade and leaves that host drained.
+/// Starts a rolling maintenance, and runs COMMAND on this machine for each drained host. COMMAND gets
+/// the host's name in BERTH_UPGRADE_HOST. The cell returns the host to service once it is connected.
+/// The first failure stops the upgrade and leaves that host drained.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
-    berth cluster upgrade-hosts default -- ./upgrade-host.sh")]
+    berth cluster upgrade-hosts default -- ./upgrade-host.sh\n  \
+    berth cluster upgrade-hosts default --hosts rack=r1 --parallel 4 -- ./upgrade-host.sh")]
 pub struct Arguments {
     /// Name or ID of the cluster.
     cluster: String,
-    /// Resume an interrupted upgrade at this host, and undrain the host afterwards. Hosts are
-    /// upgraded in name order.
+    /// Upgrade only these hosts, such as h1,h2 or rack=r1 (repeatable).
+    #[arg(long, value_name = "HOSTS")]
+    hosts: Vec<String>,
+    /// Maximum number of hosts out of service at once. Hosts after the first are drained only while
+    /// the cluster keeps its failover capacity [default: 1].
+    #[arg(long, value_name = "HOSTS")]
+    parallel: Option<u32>,
+    /// Continue the cluster's rolling maintenance. Runs COMMAND again for the hosts that have failed or
+    /// are claimed, so make sure that no earlier COMMAND is still running.
+    #[arg(long, conflicts_with_all = ["from", "hosts", "settle"])]
+    resume: bool,
+    /// Start again at this host, and undrain the host afterwards. Hosts are upgraded in name order.
     #[arg(long, value_name = "HOST")]
     from: Option<String>,
     /// Seconds to wait for a host to drain, and again for it to reconnect.
-    #[arg(long, value_name = "SECONDS", value_parser = berth_cli_base::units::parse_seconds::<u32>, default_value_t = 3600)]
+    #[arg(long, value_name = "SECONDS", value_parser = parse_seconds::<u32>, default_value_t = 3600)]
     timeout: u32,
     /// Seconds that a host must stay connected after the command. A host that has started to reboot
     /// still appears connected for a few seconds.
-    #[arg(long, value_name = "SECONDS", value_parser = berth_cli_base::units::parse_seconds::<u32>, default_value_t = 30)]
+    #[arg(long, value_name = "SECONDS", value_parser = parse_seconds::<u32>, default_value_t = 30)]
     settle: u32,
     #[command(flatten)]
     connection: Connection,
@@ -48,94 +67,216 @@ pub struct Arguments {
     command: Vec<String>,
 }
 
+struct Upgrade<'a> {
+    client: Client,
+    arguments: &'a Arguments,
+}
+
 pub async fn run(arguments: Arguments) -> Result<()> {
-    let Arguments { cluster, from, connection, .. } = &arguments;
-    let client = connection.client()?;
-    let hosts = connected_hosts(&client, cluster).await?;
-    let first = match from {
-        None => 0,
-        Some(from) => (hosts.iter().position(|host| [&host.name, &host.id].contains(&from)))
-            .with_context(|| format!("--from: `{cluster}` has no host `{from}`"))?,
-    };
-    let mut done = Vec::new();
-    for (position, HostView { name, maintenance, .. }) in hosts.iter().enumerate().skip(first) {
-        // A host that was in maintenance mode before its upgrade stays in that mode afterwards. The
-        // exception is the `--from` host, which an earlier, interrupted upgrade put into
-        // maintenance mode.
-        let keep_in_maintenance = *maintenance && !(from.is_some() && position == first);
-        let upgraded = upgrade(&client, name, keep_in_maintenance, &arguments).await;
-        done.push(
-            upgraded.with_context(|| format!("stopped at {name}; resume with `--from {name}`"))?,
-        );
+    let upgrade = Upgrade { client: arguments.connection.client()?, arguments: &arguments };
+    let first = if arguments.resume { upgrade.resume().await? } else { upgrade.start().await? };
+    let last = upgrade.work(first).await?;
+    if last.state != RollingState::Done {
+        return Err(interrupted(&last));
     }
-    match connection.output {
-        Format::Table if done.is_empty() => output::line(&format!("{cluster} has no hosts")),
-        Format::Table | Format::Json | Format::Yaml => {
-            get::print_all(&get::HOSTS, done, connection.output)
+    let mut done = upgrade.hosts().await?;
+    done.retain(|host| {
+        last.hosts.iter().any(|it| it.host == host.name && it.phase == HostPhase::Done)
+    });
+    match arguments.connection.output {
+        Format::Table if last.hosts.is_empty() => {
+            output::line(&format!("{} has no hosts", last.cluster))
+        }
+        format @ (Format::Table | Format::Json | Format::Yaml) => {
+            get::print_all(&get::HOSTS, done, format)
         }
     }
 }
 
-/// Returns all hosts of the cluster, sorted by name. Fails if any host is not connected.
-async fn connected_hosts(client: &Client, cluster: &str) -> Result<Vec<HostView>> {
-    let query = ListQuery { cluster: Some(cluster.to_owned()), ..ListQuery::default() };
-    let mut hosts = pages::all_of(query, async |query| client.hosts(&query).await).await?;
-    if let Some(silent) = hosts.iter().find(|host| !is_connected(host)) {
-        bail!("{} is unresponsive; recover or delete it before the upgrade", silent.name);
-    }
-    hosts.sort_by(|a, b| a.name.cmp(&b.name));
-    Ok(hosts)
-}
-
-fn is_connected(host: &HostView) -> bool {
-    host.state == "connected"
-}
-
-async fn upgrade(
-    client: &Client,
-    host: &str,
-    keep_in_maintenance: bool,
-    arguments: &Arguments,
-) -> Result<HostView> {
-    progress::line(&format!("{host}: draining"));
-    let initial_status = with_host_reasons(client.drain_host(host, &WriteOptions::NONE).await)?;
-    require_empty(&await_empty(client, initial_status, arguments.timeout).await?)?;
-    connected_hosts(client, &arguments.cluster).await?;
-    progress::line(&format!("{host}: empty; running the command"));
-    let (program, words) = arguments.command.split_first().context("no command was given")?;
-    let mut command = tokio::process::Command::new(program);
-    // Redirect the command's stdout to stderr, because stdout is reserved for the result.
-    command.args(words).env(HOST_VARIABLE, host).stdout(std::io::stderr());
-    let status = command.status().await.with_context(|| format!("cannot run {program}"))?;
-    ensure!(status.success(), "{program} failed with {status}");
-    progress::line(&format!("{host}: waiting until it is connected for {} s", arguments.settle));
-    let reconnected = await_reconnect(client, host, arguments).await?;
-    if keep_in_maintenance {
-        return Ok(reconnected);
-    }
-    with_host_reasons(
-        client.patch_host(host, &HostPatch { maintenance: false }, &WriteOptions::NONE).await,
-    )
-}
-
-async fn await_reconnect(client: &Client, host: &str, arguments: &Arguments) -> Result<HostView> {
-    let [settle, timeout] = [arguments.settle, arguments.timeout].map(u64::from);
-    // The time at which the host was first seen connected, and its `state_since_ms` at that time.
-    // The host must stay connected for `settle` seconds; a changed `state_since_ms` means that it
-    // reconnected, which restarts the wait.
-    let connected_since = Cell::new(None);
-    let check_settled = async || -> Result<HostView, String> {
-        // Retry on errors: the queried scheduler may run on the host that is being upgraded.
-        let view = client.host(host).await.map_err(|error| error.to_string())?;
-        let same = connected_since.take().filter(|(_, since_ms)| *since_ms == view.state_since_ms);
-        if !is_connected(&view) {
-            return Err(format!("it is {}", view.condition));
+impl Upgrade<'_> {
+    async fn start(&self) -> Result<RollingView> {
+        let Arguments { cluster, hosts, from, .. } = self.arguments;
+        let all = self.hosts().await?;
+        if let Some(silent) = all.iter().find(|host| hosts.is_empty() && host.state != "connected")
+        {
+            bail!(
+                "{} is unresponsive; recover or delete it, or leave it out with --hosts",
+                silent.name
+            );
         }
-        let (first, since_ms) = same.unwrap_or((clock::now(), view.state_since_ms));
-        connected_since.set(Some((first, since_ms)));
-        let is_settled = clock::now().duration_since(first).as_secs() >= settle;
-        is_settled.then_some(view).ok_or_else(|| "it has only just connected".to_owned())
+        if let Some(from) = from {
+            let is_known = all.iter().any(|host| [&host.name, &host.id].contains(&from));
+            ensure!(is_known, "--from: `{cluster}` has no host `{from}`");
+        }
+        match self.client.cluster(cluster).await?.rolling_maintenance {
+            Some(RollingState::Running | RollingState::Paused) if from.is_none() => bail!(
+                "`{cluster}` has a rolling maintenance; continue it with --resume, or end it with \
+                 `berth cluster rolling cancel {cluster}`"
+            ),
+            Some(_) => drop(self.client.cancel_rolling_maintenance(cluster, OPTIONS).await?),
+            None => {}
+        }
+        let mut request = RollingRequest::default();
+        (request.hosts, request.from) =
+            (Some(hosts.clone()).filter(|it| !it.is_empty()), from.clone());
+        (request.parallel, request.use_failover_capacity) =
+            (self.arguments.parallel.or(Some(1)), true);
+        request.timeout_seconds =
+            Some(self.arguments.timeout.clamp(1, RollingOptions::SECONDS_MAX));
+        request.settle_seconds = Some(self.arguments.settle);
+        let response = self.client.start_rolling_maintenance(cluster, &request, OPTIONS).await;
+        // The cluster exists, so only a scheduler without the route answers 404 for all its hosts.
+        let is_old = |error: &ClientError| {
+            hosts.is_empty() && error.problem().is_some_and(|it| it.status == 404)
+        };
+        match response {
+            Err(error) if is_old(&error) => {
+                bail!(
+                    "the schedulers run an older release; upgrade them first, or use that release's berth"
+                )
+            }
+            response => response.context("the upgrade was not started"),
+        }
+    }
+
+    async fn resume(&self) -> Result<RollingView> {
+        let Arguments { cluster, parallel, .. } = self.arguments;
+        let view = self
+            .client
+            .patch_rolling_maintenance(cluster, &patch(false, *parallel), OPTIONS)
+            .await?;
+        for host in view.hosts.iter().filter(|host| host.phase == HostPhase::Working) {
+            self.report((&host.host, None), RollingAction::Retry, None).await?;
+        }
+        Ok(view)
+    }
+
+    /// Runs the command for each drained host, until the maintenance has ended or stopped.
+    async fn work(&self, mut view: RollingView) -> Result<RollingView> {
+        let mut running = FuturesUnordered::new();
+        let outcome = loop {
+            let next =
+                self.retry(async || self.client.rolling_maintenance(&view.cluster).await).await;
+            match next.context("cannot get the status of the upgrade") {
+                Ok(next) if next.started_at_ms == view.started_at_ms => {
+                    report_changes(&std::mem::replace(&mut view, next), &view);
+                }
+                Ok(_) => {
+                    break Err(anyhow!("another rolling maintenance has replaced the upgrade"));
+                }
+                Err(error) => break Err(error),
+            }
+            if ![RollingState::Running, RollingState::Paused].contains(&view.state) {
+                break Ok(view);
+            }
+            let is_offered =
+                |phase| view.state == RollingState::Running && phase == HostPhase::Drained;
+            let offered = view.hosts.iter().filter(|host| is_offered(host.phase));
+            running.extend(offered.map(|host| self.upgrade(host.host.clone())));
+            let until = tokio::time::Instant::now() + POLL_INTERVAL;
+            let mut failure = None;
+            while let Ok(Some(result)) = tokio::time::timeout_at(until, running.next()).await {
+                failure = failure.or(result.err());
+            }
+            if let Some(error) = failure {
+                break Err(error);
+            }
+            tokio::time::sleep_until(until).await;
+        };
+        let rest: Vec<Result<()>> = running.collect().await;
+        outcome.and_then(|view| rest.into_iter().collect::<Result<()>>().map(|()| view))
+    }
+
+    async fn upgrade(&self, host: String) -> Result<()> {
+        // Each claim has its own name, so that a host that is seen drained twice is claimed once.
+        let worker = format!("upgrade-hosts-{:08x}", rand::random::<u32>());
+        match self.report((&host, Some(&worker)), RollingAction::Claim, None).await {
+            // Another tool was faster, or the maintenance was paused.
+            Err(error) if error.problem().is_some_and(|problem| problem.status == 409) => {
+                return Ok(());
+            }
+            claimed => claimed.with_context(|| format!("cannot claim {host}"))?,
+        };
+        let (action, reason) = match self.run_command(&host).await {
+            Ok(()) => (RollingAction::Finish, None),
+            Err(error) => {
+                let reason =
+                    format!("{error:#}").chars().take(RollingMaintenance::REASON_MAX).collect();
+                (RollingAction::Fail, Some(reason))
+            }
+        };
+        match self.report((&host, Some(&worker)), action, reason).await {
+            // The cell or an operator has given the host up, and the status has the reason.
+            Err(error) if error.problem().is_some_and(|problem| problem.status == 409) => Ok(()),
+            reported => {
+                reported.map(drop).with_context(|| format!("cannot report the outcome for {host}"))
+            }
+        }
+    }
+
+    async fn run_command(&self, host: &str) -> Result<()> {
+        let (program, words) =
+            self.arguments.command.split_first().context("no command was given")?;
+        let mut command = tokio::process::Command::new(program);
+        // Redirect the command's stdout to stderr, because stdout is reserved for the result.
+        command.args(words).env(HOST_VARIABLE, host).stdout(std::io::stderr());
+        let status = command.status().await.with_context(|| format!("cannot run {program}"))?;
+        ensure!(status.success(), "{program} failed with {status}");
+        Ok(())
+    }
+
+    async fn report(
+        &self,
+        (host, worker): (&str, Option<&str>),
+        action: RollingAction,
+        reason: Option<String>,
+    ) -> Result<RollingView, ClientError> {
+        let mut request = RollingHostRequest::default();
+        (request.action, request.worker, request.reason) =
+            (action, worker.map(str::to_owned), reason);
+        self.retry(async || {
+            self.client.step_rolling_host(&self.arguments.cluster, host, &request, OPTIONS).await
+        })
+        .await
+    }
+
+    /// Retries for the whole timeout, because the scheduler may run on a host that is being upgraded.
+    async fn retry<T>(
+        &self,
+        request: impl AsyncFn() -> Result<T, ClientError>,
+    ) -> Result<T, ClientError> {
+        let deadline = clock::now() + Duration::from_secs(self.arguments.timeout.into());
+        loop {
+            match retry_unavailable(Some(deadline), &request).await {
+                Err(error) if error.is_server_unavailable() && clock::now() < deadline => {}
+                result => return result,
+            }
+        }
+    }
+
+    async fn hosts(&self) -> Result<Vec<HostView>> {
+        let query =
+            ListQuery { cluster: Some(self.arguments.cluster.clone()), ..ListQuery::default() };
+        Ok(pages::all_of(query, async |query| self.client.hosts(&query).await).await?)
+    }
+}
+
+fn report_changes(before: &RollingView, now: &RollingView) {
+    for (_, host) in before.hosts.iter().zip(&now.hosts).filter(|(old, new)| old.phase != new.phase)
+    {
+        progress::line(&format!("{}: {}", host.host, host.phase.name()));
+    }
+    if before.state != now.state {
+        progress::line(&format!("{}: {}", now.cluster, now.state.name()));
+    }
+}
+
+fn interrupted(view: &RollingView) -> anyhow::Error {
+    let Some(reason) = view.reason.as_deref().map(escape_line) else {
+        return anyhow!("the upgrade was {}", view.state.name());
     };
-    let reconnected = clock::wait_until(Duration::from_secs(settle + timeout), check_settled).await;
-    reconnected.map_err(|why| anyhow!("it did not reconnect within {timeout} s: {why}"))
+    let first = view.hosts.iter().find(|host| !host.phase.has_ended());
+    let from =
+        first.map(|it| format!(", or start again with `--from {}`", it.host)).unwrap_or_default();
+    anyhow!("the upgrade has stopped: {reason}; continue with `--resume`{from}")
 }

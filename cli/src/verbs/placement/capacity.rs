@@ -5,15 +5,21 @@ use crate::verbs::connection::Connection;
 use crate::verbs::output::{self, Format};
 use crate::verbs::rejection::with_host_reasons;
 use anyhow::Result;
-use berth_client::view::{CapacityRequest, CapacityView, PlacementItem, WhatIfOptions, WhatIfView};
+use berth_client::CapacityOptions;
+use berth_client::view::{
+    AfterLossView, CapacityRequest, CapacityView, PlacementItem, WhatIfOptions, WhatIfView,
+};
 
 /// Count how many more container VMs of a given size fit.
 ///
-/// Shows the count for each cluster, and the count after the worst single host failure.
+/// Shows the count for each cluster, and the count after the worst single host failure. --host also
+/// takes several hosts, such as h1,h2 or rack=r1.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
     berth capacity --cpus 2 --memory 4g\n  \
-    berth capacity --memory 512m --cluster default")]
+    berth capacity --memory 512m --cluster default\n  \
+    berth capacity --memory 512m --host rack=r1\n  \
+    berth capacity --memory 512m --lose rack=r1")]
 pub struct CapacityArguments {
     #[command(flatten)]
     demand: DemandArguments,
@@ -29,6 +35,9 @@ pub struct CapacityArguments {
     /// Simulate the failure of every host. In a large cell, this can take minutes.
     #[arg(long)]
     exact: bool,
+    /// Count again after the loss of these hosts together, such as h1,h2 or rack=r1 (repeatable).
+    #[arg(long, value_name = "HOSTS", conflicts_with = "exact")]
+    lose: Vec<String>,
     #[command(flatten)]
     connection: Connection,
 }
@@ -38,11 +47,11 @@ pub struct CapacityArguments {
 #[command(after_help = "Examples:\n  \
     berth what-if lose h1 h2\n  \
     berth what-if lose-cluster east\n  \
-    berth what-if drain h1")]
+    berth what-if drain rack=r1")]
 pub enum WhatIf {
     /// Show where container VMs would go if these hosts failed together.
     Lose {
-        /// Hosts that fail.
+        /// Names of the hosts that fail, or selectors such as rack=r1.
         #[arg(required = true)]
         hosts: Vec<String>,
         #[command(flatten)]
@@ -58,16 +67,20 @@ pub enum WhatIf {
         #[command(flatten)]
         connection: Connection,
     },
-    /// Show where container VMs would go if this host were drained.
+    /// Show where container VMs would go if these hosts were drained together.
     Drain {
-        /// Host to drain.
-        host: String,
+        /// Names of the hosts to drain, or selectors such as rack=r1.
+        #[arg(required = true)]
+        hosts: Vec<String>,
         #[command(flatten)]
         connection: Connection,
     },
 }
 
-pub async fn capacity(arguments: CapacityArguments) -> Result<()> {
+pub async fn capacity(mut arguments: CapacityArguments) -> Result<()> {
+    let mut options = CapacityOptions::default();
+    (options.exact, options.lose) = (arguments.exact, arguments.lose);
+    options.hosts.extend(arguments.demand.host.take_if(|host| host.contains(['=', ','])));
     let request = CapacityRequest {
         request: PlacementItem {
             demand: arguments.demand.request(),
@@ -78,14 +91,11 @@ pub async fn capacity(arguments: CapacityArguments) -> Result<()> {
         most: arguments.most,
     };
     let client = arguments.connection.client()?;
-    let response = with_host_reasons(match arguments.exact {
-        true => client.exact_capacity(&request).await,
-        false => client.capacity(&request).await,
-    })?;
-    show_capacity(&response, arguments.connection.output)
+    let response = with_host_reasons(client.capacity_with(&request, &options).await)?;
+    show_capacity(&response, !options.lose.is_empty(), arguments.connection.output)
 }
 
-fn show_capacity(response: &CapacityView, format: Format) -> Result<()> {
+fn show_capacity(response: &CapacityView, is_loss_given: bool, format: Format) -> Result<()> {
     if format != Format::Table {
         return output::structured(format, response);
     }
@@ -95,6 +105,12 @@ fn show_capacity(response: &CapacityView, format: Format) -> Result<()> {
     rows.push(row("(all)", response.now));
     output::table(&["cluster", "fit now"], rows)?;
     let Some(loss) = &response.after_loss else { return Ok(()) };
+    if is_loss_given {
+        let AfterLossView { host, fit, homeless, .. } = loss;
+        return output::line(&format!(
+            "after the loss of {host}: {fit} fit, and {homeless} of the lost cannot be placed"
+        ));
+    }
     let tried = match loss.exact {
         true => format!("all {} hosts tried", loss.tried),
         false => format!("the {} largest hosts tried; --exact tries all", loss.tried),
@@ -117,8 +133,12 @@ pub async fn what_if(question: WhatIf) -> Result<()> {
             request.lose_cluster = Some(cluster);
             connection
         }
-        WhatIf::Drain { host, connection } => {
-            request.drain = Some(host);
+        WhatIf::Drain { mut hosts, connection } => {
+            if hosts.len() == 1 {
+                request.drain = hosts.pop();
+            } else {
+                request.drain_hosts = Some(hosts);
+            }
             connection
         }
     };

@@ -16,8 +16,9 @@ use serde_yaml_ng::Mapping;
 use std::path::PathBuf;
 
 /// Each kind of object in a file, with the name of its list in the API.
-const KINDS: [(&str, &str); 6] = [
+const KINDS: [(&str, &str); 7] = [
     ("cluster", "clusters"),
+    ("host", "hosts"),
     ("endpoint", "endpoints"),
     ("volume-store", "volume_stores"),
     ("volume-schedule", "volume_schedules"),

@@ -13,6 +13,7 @@
 //! | `delta` | creates delta disks from blanks |
 //! | `volumes` | creates, grows and reverts volume disks |
 //! | `direct_io` | direct I/O, which bypasses the host page cache |
+//! | `throttle` | disk limits |
 //! | `open_disk` | snapshots, backups and moves of open volume disks |
 //! | `block_node` | monitor queries about such a disk |
 //! | `nbd` | reads an exported disk |
@@ -58,6 +59,7 @@ mod running;
 mod sockets;
 mod start;
 mod storage_daemon;
+mod throttle;
 mod tsc;
 mod vhost;
 mod volumes;
@@ -186,6 +188,21 @@ impl Qemu {
     }
 
     async fn start_vm(
+        &self,
+        machine: &MachineConfig,
+        plan: &LaunchPlan,
+        boot_source: BootSource,
+    ) -> Result<QemuVm, LaunchError> {
+        let vm = self.clone_or_boot(machine, plan, boot_source).await?;
+        if let Err(error) = throttle::apply(&vm, plan).await {
+            vm.power_off().await;
+            vm.ended().await;
+            return Err(error);
+        }
+        Ok(vm)
+    }
+
+    async fn clone_or_boot(
         &self,
         machine: &MachineConfig,
         plan: &LaunchPlan,

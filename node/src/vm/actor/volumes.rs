@@ -23,8 +23,9 @@ const RETRY: Duration = Duration::from_secs(10);
 pub(super) fn deadlines(defaults: Deadlines, spec: &ContainerSpec) -> Deadlines {
     let fills = |mount| matches!(mount, Mount::Volume(mount) if mount.copy && !mount.read_only);
     // Setup is slow if it copies image content into a volume, or if the file server of a shared
-    // volume has to boot first.
-    let is_slow = spec.mounts().any(fills) || spec.shared_volumes().next().is_some();
+    // volume has to boot first, or if the disks are throttled.
+    let is_limited = !spec.disk_limits().is_empty();
+    let is_slow = is_limited || spec.mounts().any(fills) || spec.shared_volumes().next().is_some();
     let setup = if is_slow { defaults.setup * POPULATE_TIMEOUT_FACTOR } else { defaults.setup };
     // Allow a longer exit timeout if the container writes to an NFS volume: an exiting process
     // waits for the NFS server while it flushes its open files.
@@ -33,7 +34,8 @@ pub(super) fn deadlines(defaults: Deadlines, spec: &ContainerSpec) -> Deadlines 
         !mount.read_only && mount.found.is_some_and(|volume| volume.datastore().is_none())
     };
     let flush = Duration::from_secs(FLUSH_SECONDS);
-    let end = if spec.mounts().any(writes_nfs) { defaults.end.max(flush) } else { defaults.end };
+    let flushes_slowly = is_limited || spec.mounts().any(writes_nfs);
+    let end = if flushes_slowly { defaults.end.max(flush) } else { defaults.end };
     Deadlines { setup, end, ..defaults }
 }
 

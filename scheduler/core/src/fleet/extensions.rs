@@ -67,13 +67,18 @@ impl Fleet {
             }
             self.change_container(at, id, |vm| vm.extension = after);
         } else {
-            self.forget_extension(&record);
-            if !after.is_empty() {
-                self.hash.add(hash::extension(&record, &after));
-                self.extensions.insert(record, after);
-            }
+            self.put_extension(record, after);
         }
         Ok(Change::SettingsChanged)
+    }
+
+    /// Replaces a record's entry in the table.
+    pub(super) fn put_extension(&mut self, record: Record, extension: Extension) {
+        self.forget_extension(&record);
+        if !extension.is_empty() {
+            self.hash.add(hash::extension(&record, &extension));
+            self.extensions.insert(record, extension);
+        }
     }
 
     /// Removes a record's entry from the table. Every removal of such a record calls this.

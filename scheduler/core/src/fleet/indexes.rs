@@ -34,6 +34,8 @@ pub(super) type QueuePosition = (i32, u64, ContainerId);
 pub(super) struct Indexes {
     /// Reservations that have an expiry time, earliest first.
     pub expiries: OrdSet<(Timestamp, ReservationId)>,
+    pub reservations_of: OrdSet<(EndpointId, ReservationId)>,
+    pub reservations_on: OrdSet<(HostId, ReservationId)>,
     /// Exited container VMs with a scheduled restart, earliest first.
     pub restarts: OrdSet<(Timestamp, ContainerId)>,
     /// Claimed reservations, each with the container VM that claims it.
@@ -207,12 +209,16 @@ impl HostCounts {
 
 impl Indexes {
     pub fn add_reservation(&mut self, held: &Reservation) {
+        self.reservations_of.insert((held.meta.endpoint, held.id));
+        self.reservations_on.insert((held.place.host, held.id));
         if let Some(until) = held.expires_at {
             self.expiries.insert((until, held.id));
         }
     }
 
     pub fn take_reservation(&mut self, held: &Reservation) {
+        self.reservations_of.remove(&(held.meta.endpoint, held.id));
+        self.reservations_on.remove(&(held.place.host, held.id));
         if let Some(until) = held.expires_at {
             self.expiries.remove(&(until, held.id));
         }

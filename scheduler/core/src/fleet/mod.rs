@@ -438,6 +438,13 @@ impl Fleet {
             }
             CommandBody::UndrainCluster { cluster } => self.undrain_cluster(at, cluster),
             CommandBody::Relocate(relocation) => self.relocate(at, *relocation),
+            CommandBody::DrainHosts { hosts } => self.drain_hosts(at, &hosts),
+            CommandBody::ChangeHosts { hosts, maintenance, labels } => {
+                self.change_hosts(at, &hosts, maintenance, &labels)
+            }
+            CommandBody::RollMaintenance { cluster, step } => {
+                self.roll_maintenance(at, cluster, step)
+            }
         }
     }
 }

@@ -6,6 +6,7 @@ use berth_model::{
     EndpointId, Host, HostId, Image, ImageId, Incarnation, Reservation, ReservationId, Revision,
     Rule, RuleId, Timestamp, Usage, VmState,
 };
+use imbl::OrdSet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -266,15 +267,26 @@ impl Fleet {
 
     /// All reservations, in the order of their ids.
     pub fn reservations(&self) -> impl ExactSizeIterator<Item = &Reservation> {
-        self.reservations.values().map(|record| &***record)
+        self.reservations.values().inspect(|_| super::visit()).map(|record| &***record)
     }
 
     /// An endpoint's reservations, or all reservations for `EndpointId::SYSTEM`. Omits the
     /// reservations of migrations.
     pub fn reservations_of(&self, endpoint: EndpointId) -> impl Iterator<Item = &Reservation> {
-        self.reservations()
-            .filter(|held| !held.is_for_migration())
-            .filter(move |held| endpoint == EndpointId::SYSTEM || held.meta.endpoint == endpoint)
+        let own = self.reservations_under(&self.indexes.reservations_of, endpoint);
+        all_or_own(endpoint, || self.reservations(), own).filter(|held| !held.is_for_migration())
+    }
+
+    fn reservations_under<'a, K: Ord + Copy>(
+        &'a self,
+        index: &'a OrdSet<(K, ReservationId)>,
+        key: K,
+    ) -> impl Iterator<Item = &'a Reservation> {
+        let [first, last] = [0, u8::MAX].map(|byte| (key, ReservationId::from_bytes([byte; 16])));
+        index
+            .range(first..=last)
+            .inspect(|_| super::visit())
+            .filter_map(|(_, id)| self.reservation(*id))
     }
 
     /// The container VM that was created to use the reservation `id`, if there is one.
@@ -287,10 +299,9 @@ impl Fleet {
         self.containers_on(host).filter(|vm| vm.state.charged().is_some())
     }
 
-    /// The reservations on a host, ordered by id. Scans all reservations, so use
-    /// [`Self::reservations_by_host`] for many hosts.
+    /// The reservations on a host, ordered by id.
     pub fn reservations_on(&self, host: HostId) -> impl Iterator<Item = &Reservation> {
-        self.reservations().filter(move |held| held.place.host == host)
+        self.reservations_under(&self.indexes.reservations_on, host)
     }
 
     /// All reservations, grouped by host.

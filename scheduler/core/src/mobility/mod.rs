@@ -21,6 +21,7 @@ mod cluster_plan;
 mod group_move;
 mod history;
 mod move_group;
+mod rolling;
 mod round;
 #[cfg(test)]
 mod tests;
@@ -37,8 +38,9 @@ pub use usage::Usage;
 use crate::fleet::Fleet;
 use balancer::Balancer;
 use berth_model::availability::BalancingMode;
-use berth_model::{ClusterId, ContainerId, FeatureLevel, HostId, Timestamp};
+use berth_model::{ClusterId, CommandBody, ContainerId, FeatureLevel, HostId, Timestamp};
 use history::MigrationHistory;
+use rolling::RollingPlanner;
 use round::{MoveAttempt, Round, in_drain_order};
 use std::collections::{BTreeMap, BTreeSet};
 use violations::ViolationScan;
@@ -61,6 +63,7 @@ pub struct Mover {
     backoffs: BTreeMap<(ContainerId, MovePurpose), (Timestamp, u64)>,
     topology: (u64, u64),
     balancers: BTreeMap<ClusterId, Balancer>,
+    rolling: RollingPlanner,
 }
 
 impl Mover {
@@ -69,6 +72,16 @@ impl Mover {
     /// applied to the fleet before the next call.
     pub fn plan(&mut self, fleet: &Fleet, usage: &Usage, now: Timestamp) -> Vec<MoveProposal> {
         self.plan_with(fleet, now, |mover, round| mover.improve(round, usage))
+    }
+
+    /// Returns the next steps of the clusters' rolling maintenance. They must be applied in order, and
+    /// before the next call.
+    pub fn plan_rolling(&mut self, fleet: &Fleet, now: Timestamp) -> Vec<CommandBody> {
+        if fleet.roll_call().is_some() {
+            return Vec::new();
+        }
+        self.history.update(fleet, now);
+        self.rolling.plan(fleet, &self.history, now)
     }
 
     /// Like [`Self::plan`], but plans only drains.

@@ -1,6 +1,7 @@
 //! Tests of the migration planner, on a cell whose nodes carry out every order immediately.
 
 mod balancing;
+mod rolling;
 
 use super::*;
 use crate::fleet::testing::*;
@@ -127,6 +128,15 @@ fn drain_respects_migration_limits_with_ha_disarmed_and_maintenance_alone_moves_
         (world.hosts(), world.peak_migrations, world.left(1)),
         (vec![2, 3, 2, 3], 2, Vec::new())
     );
+}
+
+#[test]
+fn hosts_that_are_drained_together_move_each_vm_once() {
+    let mut world = World::new(5, &[(1, ""), (1, ""), (1, ""), (4, ""), (5, "")]);
+    world.apply(CommandBody::DrainHosts { hosts: [1, 2, 3].map(host_id).into() });
+    world.advance(5);
+    assert_eq!(world.causes(), [Cause::Drain; 3]);
+    assert!(world.hosts().iter().all(|host| *host > 3), "{:?}", world.hosts());
 }
 
 #[test]

@@ -4,8 +4,9 @@ use super::simulation::Simulation;
 use super::{Effort, moves};
 use crate::fleet::Fleet;
 use crate::placement::{PlacementIndex, PlacementQuery};
-use berth_model::{Demand, EndpointId, Host, HostId, HostState, PlacementSpec};
+use berth_model::{Demand, EndpointId, Host, HostId, PlacementSpec};
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// Maximum number of placement decisions that one capacity query spends on simulating host losses.
@@ -18,6 +19,16 @@ const LOSSES_MIN: u64 = 8;
 /// [`EXACT_HOSTS_MAX`], unless it is exhaustive.
 const LOSSES_MAX: u64 = 16;
 const EXACT_HOSTS_MAX: u64 = 256;
+
+/// The hosts that a capacity query concerns.
+#[derive(Clone, Debug, Default)]
+pub struct CapacityScope {
+    /// Count placements that are pinned to these hosts, one host after another. Empty means unpinned
+    /// placements on any host.
+    pub on: BTreeSet<HostId>,
+    /// Simulate the loss of these hosts together. Empty means the worst loss of a single host.
+    pub lose: BTreeSet<HostId>,
+}
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Capacity {
@@ -50,15 +61,28 @@ pub struct AfterLoss {
 
 pub(super) fn answer(
     fleet: &Arc<Fleet>,
-    endpoint: EndpointId,
-    spec: &PlacementSpec,
+    (endpoint, spec): (EndpointId, &PlacementSpec),
     max: u64,
+    scope: &CapacityScope,
     effort: Effort<'_>,
 ) -> Capacity {
     let room = |index: &mut PlacementIndex, spec: &PlacementSpec| {
+        if !scope.on.is_empty() {
+            let hosts = scope.on.iter().filter_map(|id| fleet.host(*id));
+            let hosts =
+                hosts.filter(|host| spec.demand.cluster.is_none_or(|id| id == host.cluster));
+            let pinned = |host: &Host| {
+                let demand = Demand { host: Some(host.id), ..spec.demand.clone() };
+                PlacementSpec { demand, labels: spec.labels.clone() }
+            };
+            let specs: Vec<PlacementSpec> = hosts.map(pinned).collect();
+            let queries: Vec<_> =
+                specs.iter().map(|it| PlacementQuery::hold(endpoint, it)).collect();
+            return index.try_room(&queries, max, effort.is_cancelled);
+        }
         let query = PlacementQuery::hold(endpoint, spec);
         let sum = index.sum_room(&query);
-        sum.unwrap_or_else(|| index.try_room(&query, max, effort.is_cancelled)).min(max)
+        sum.unwrap_or_else(|| index.try_room(&[query], max, effort.is_cancelled)).min(max)
     };
     let mut index = PlacementIndex::new(Arc::clone(fleet));
     let now = room(&mut index, spec);
@@ -69,19 +93,30 @@ pub(super) fn answer(
         (id, room(&mut index, &PlacementSpec { demand, labels: spec.labels.clone() }))
     };
     let clusters = clusters.map(in_cluster).collect();
-    let is_summed = index.sum_room(&PlacementQuery::hold(endpoint, spec)).is_some();
-    let (hosts, exact) =
-        hosts_to_lose(fleet, &spec.demand, if is_summed { 0 } else { now }, effort);
+    let is_summed =
+        scope.on.is_empty() && index.sum_room(&PlacementQuery::hold(endpoint, spec)).is_some();
+    let (hosts, exact) = match scope.lose.is_empty() {
+        true => {
+            hosts_to_lose(fleet, &spec.demand, &scope.on, if is_summed { 0 } else { now }, effort)
+        }
+        false => (vec![Vec::from_iter(scope.lose.iter().copied())], true),
+    };
     let (tried, mut losses) = (hosts.len() as u64, Vec::new());
-    for host in hosts.into_iter().take_while(|_| !(effort.is_cancelled)()) {
+    for hosts in hosts.into_iter().take_while(|_| !(effort.is_cancelled)()) {
         let mut after =
             Simulation::of(Arc::clone(fleet)).unless(effort.is_cancelled).with_index(index);
-        moves::fail_over(&mut after, &[host]);
-        let lost = fleet.placed_on(host);
-        let homeless = lost.filter(|vm| moves::arrival(&after.fleet, vm.id, host).is_none());
+        moves::fail_over(&mut after, &hosts);
+        let lost = hosts.iter().flat_map(|host| fleet.placed_on(*host).map(|vm| (vm.id, *host)));
+        let homeless = lost.filter(|(id, host)| moves::arrival(&after.fleet, *id, *host).is_none());
         let homeless = homeless.count() as u64;
         index = after.into_index();
-        losses.push(AfterLoss { host, fit: room(&mut index, spec), homeless, tried, exact });
+        losses.push(AfterLoss {
+            host: hosts[0],
+            fit: room(&mut index, spec),
+            homeless,
+            tried,
+            exact,
+        });
         // An unfinished preemption still holds capacity in the index.
         if index.has_tickets() {
             index = PlacementIndex::new(Arc::clone(fleet));
@@ -96,15 +131,18 @@ pub(super) fn answer(
 fn hosts_to_lose(
     fleet: &Fleet,
     demand: &Demand,
+    among: &BTreeSet<HostId>,
     decisions: u64,
     effort: Effort<'_>,
-) -> (Vec<HostId>, bool) {
+) -> (Vec<Vec<HostId>>, bool) {
     // The worst host to lose is probably the largest, and among equal hosts the busiest.
     let rank = |host: &Host| {
         let size = (max_placements(fleet, host, demand), fleet.load_of_host(host).placed);
         (Reverse(size), host.id)
     };
-    let mut hosts: Vec<_> = fleet.hosts().filter(|host| is_connected(host)).map(rank).collect();
+    let is_wanted =
+        |host: &&Host| host.is_connected() && (among.is_empty() || among.contains(&host.id));
+    let mut hosts: Vec<_> = fleet.hosts().filter(is_wanted).map(rank).collect();
     hosts.sort_unstable();
     let all = hosts.len() as u64;
     let affordable = (DECISIONS_MAX / decisions.max(1)).max(LOSSES_MIN);
@@ -112,7 +150,7 @@ fn hosts_to_lose(
         true => all,
         false => affordable.min(if all <= EXACT_HOSTS_MAX { all } else { LOSSES_MAX }),
     };
-    (hosts.into_iter().take(tries as usize).map(|(_, id)| id).collect(), tries == all)
+    (hosts.into_iter().take(tries as usize).map(|(_, id)| vec![id]).collect(), tries == all)
 }
 
 /// Number of VMs with `demand` that would fit on `host` if it were empty, counting only CPU and
@@ -121,11 +159,4 @@ fn max_placements(fleet: &Fleet, host: &Host, demand: &Demand) -> u64 {
     let (limit, charge) = (fleet.limit_of_host(host), demand.charge(host.facts.vm_overhead));
     let cpu = limit.cpu.0.checked_div(charge.cpu.0).unwrap_or(u64::MAX);
     cpu.min(limit.memory.0.checked_div(charge.memory.0).unwrap_or(u64::MAX))
-}
-
-fn is_connected(host: &Host) -> bool {
-    match host.state {
-        HostState::Connected { .. } => true,
-        HostState::Silent { .. } => false,
-    }
 }

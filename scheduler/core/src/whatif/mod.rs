@@ -13,7 +13,7 @@ mod simulation;
 #[cfg(test)]
 mod tests;
 
-pub use capacity::{AfterLoss, Capacity};
+pub use capacity::{AfterLoss, Capacity, CapacityScope};
 pub use dry_run::{Trial, trial};
 pub use moves::{Move, MoveSubject, Moves};
 
@@ -32,13 +32,17 @@ pub enum WhatIfQuery {
     LoseHosts { hosts: Vec<HostId> },
     /// Simulates a drain of this host.
     Drain { host: HostId },
+    /// Simulates a drain of these hosts together.
+    DrainHosts { hosts: Vec<HostId> },
+    /// Like `Capacity`, for a part of the cell.
+    CapacityOf { endpoint: EndpointId, spec: Arc<PlacementSpec>, max: u64, scope: CapacityScope },
 }
 
 /// The result of a what-if query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WhatIfResult {
     Capacity(Capacity),
-    /// The result of `LoseHosts` and `Drain`.
+    /// The result of a loss or a drain.
     Moves(Moves),
 }
 
@@ -69,10 +73,21 @@ fn evaluate(fleet: &Arc<Fleet>, query: &WhatIfQuery, effort: Effort<'_>) -> What
     let simulation = || Simulation::of(Arc::clone(fleet)).unless(effort.is_cancelled);
     match query {
         WhatIfQuery::Capacity { endpoint, wish: spec, most } => {
-            WhatIfResult::Capacity(capacity::answer(fleet, *endpoint, spec, *most, effort))
+            let scope = CapacityScope::default();
+            WhatIfResult::Capacity(capacity::answer(
+                fleet,
+                (*endpoint, spec),
+                *most,
+                &scope,
+                effort,
+            ))
         }
+        WhatIfQuery::CapacityOf { endpoint, spec, max, scope } => {
+            WhatIfResult::Capacity(capacity::answer(fleet, (*endpoint, spec), *max, scope, effort))
+        }
+        WhatIfQuery::DrainHosts { hosts } => WhatIfResult::Moves(moves::drain(simulation(), hosts)),
         WhatIfQuery::LoseHosts { hosts } => WhatIfResult::Moves(moves::lose(simulation(), hosts)),
-        WhatIfQuery::Drain { host } => WhatIfResult::Moves(moves::drain(simulation(), *host)),
+        WhatIfQuery::Drain { host } => WhatIfResult::Moves(moves::drain(simulation(), &[*host])),
     }
 }
 

@@ -76,11 +76,12 @@ pub(super) fn lose(mut after: Simulation<'_>, hosts: &[HostId]) -> Moves {
     Moves { revision_index: fleet.index(), moves, suspended }
 }
 
-pub(super) fn drain(mut after: Simulation<'_>, host: HostId) -> Moves {
+pub(super) fn drain(mut after: Simulation<'_>, hosts: &[HostId]) -> Moves {
     let fleet = &Arc::clone(&after.fleet);
-    after.drain(host);
-    let left = drain_status(&after.fleet, host, after.fleet.time()).map(|status| status.left);
-    let left: BTreeMap<ContainerId, Leaving> = left.into_iter().flatten().collect();
+    after.drain(hosts);
+    let statuses =
+        hosts.iter().filter_map(|host| drain_status(&after.fleet, *host, after.fleet.time()));
+    let left: BTreeMap<ContainerId, Leaving> = statuses.flat_map(|status| status.left).collect();
     let obstacle = |vm: &ContainerVm, _| {
         let Leaving::Held(rejection @ Rejection::Immovable { container, why }) =
             left.get(&vm.id)?
@@ -95,8 +96,8 @@ pub(super) fn drain(mut after: Simulation<'_>, host: HostId) -> Moves {
             Obstacle::Blocker(why.to_string())
         })
     };
-    let mut moves = container_moves(fleet, &after.fleet, &[host], obstacle);
-    moves.extend(reservation_moves(after, &[host], false));
+    let mut moves = container_moves(fleet, &after.fleet, hosts, obstacle);
+    moves.extend(reservation_moves(after, hosts, false));
     Moves { revision_index: fleet.index(), moves, suspended: BTreeSet::new() }
 }
 
@@ -158,8 +159,9 @@ fn container_moves(
 /// container VMs.
 fn reservation_moves(mut after: Simulation<'_>, hosts: &[HostId], is_loss: bool) -> Vec<Move> {
     let before = Arc::clone(&after.fleet);
-    let all = before.reservations().filter(|reservation| !reservation.is_for_migration());
-    let mut all: Vec<&Reservation> = all.filter(|it| hosts.contains(&it.place.host)).collect();
+    let hosts: BTreeSet<HostId> = hosts.iter().copied().collect();
+    let all = hosts.iter().flat_map(|host| before.reservations_on(*host));
+    let mut all: Vec<&Reservation> = all.filter(|it| !it.is_for_migration()).collect();
     if all.is_empty() {
         return Vec::new();
     }

@@ -117,11 +117,13 @@ impl<'a> Simulation<'a> {
         }
     }
 
-    /// Runs the simulated nodes, the placement planner and the migration planner until `host` is
+    /// Runs the simulated nodes, the placement planner and the migration planner until `hosts` are
     /// empty or there is no more progress.
-    pub fn drain(&mut self, host: HostId) {
-        self.command(CommandBody::DrainHost { host });
-        self.changed.extend(self.fleet.placed_on(host).map(|vm| vm.id));
+    pub fn drain(&mut self, hosts: &[HostId]) {
+        for host in hosts {
+            self.command(CommandBody::DrainHost { host: *host });
+            self.changed.extend(self.fleet.placed_on(*host).map(|vm| vm.id));
+        }
         let (mut mover, mut now, mut has_paused) = (Mover::default(), self.time, false);
         for _ in 0..STEPS_MAX {
             if (self.is_cancelled)() {
@@ -133,7 +135,8 @@ impl<'a> Simulation<'a> {
                 self.changed.extend(proposal.moves.iter().map(|one| one.container));
                 is_busy |= self.apply(EndpointId::SYSTEM, proposal.command()).is_ok();
             }
-            if !is_busy && (has_paused || self.fleet.placed_on(host).next().is_none()) {
+            let is_empty = |host: &HostId| self.fleet.placed_on(*host).next().is_none();
+            if !is_busy && (has_paused || hosts.iter().all(is_empty)) {
                 return;
             }
             has_paused = !is_busy;

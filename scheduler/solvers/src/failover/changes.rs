@@ -22,7 +22,9 @@ impl Cluster {
 }
 
 impl Failover {
+    /// Marks a plan as dirty. A host's ring position stands for the plan that covers its loss.
     pub(super) fn mark(&mut self, plan: u32) {
+        let plan = self.plan_of.get(plan as usize).copied().unwrap_or(plan);
         if self.plan_cache.mark(plan) {
             self.marked.push(plan);
         }
@@ -126,7 +128,7 @@ impl Failover {
         let mut plans = Vec::new();
         for member in self.cluster.group(group).members() {
             let home = self.cluster.expect_placed(*member).home;
-            plans.push((home, *member));
+            plans.push((self.plan_of[home as usize], *member));
             plans.extend(self.partners[home as usize].values().map(|plan| (*plan, *member)));
         }
         plans
@@ -168,7 +170,7 @@ impl Failover {
         let load = earlier.iter().rev().find(|cached| cached.step.target == position);
         let load = load.map_or(CpuMemory::NONE, |cached| cached.step.after);
         free.covers(load.plus(placed.vm.demand))
-            && !plan.lost.positions().contains(&position)
+            && !(plan.lost.positions().contains(&position) && self.cluster.counted(position))
             && self.cluster.allowed(placed.vm.class).is_none_or(|hosts| hosts.contains(position))
     }
 

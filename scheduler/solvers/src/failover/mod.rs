@@ -34,6 +34,9 @@
 //! computed or stored for such a pair. The remaining pairs have their own cached plans and follow
 //! the same rules.
 //!
+//! The loss of a fault domain ([`Failover::with_domains`]) is also one loss. The domain's first host
+//! in the ring holds the plan for all of its hosts, and the same rules apply.
+//!
 //! Guarantees: `would_hold` succeeds exactly when every plan, computed from scratch after the
 //! placement, places everything.
 //!
@@ -109,6 +112,10 @@ pub struct Failover {
     cluster: Cluster,
     tolerance: Tolerance,
     plan_cache: PlanCache,
+    /// For each ring position, the plan that covers the loss of its host.
+    plan_of: Vec<u32>,
+    /// The ring positions of each fault domain's hosts, by the domain's plan. Other plans have no entry.
+    domains: BTreeMap<u32, Vec<u32>>,
     /// Cache indexes of the restart plans for losing two hosts. Indexed by one host's ring
     /// position, and keyed by the other's.
     partners: Vec<BTreeMap<u32, u32>>,
@@ -137,6 +144,22 @@ impl Failover {
         Self::of(Cluster::new(hosts), tolerance)
     }
 
+    /// Like [`Failover::new`], but tolerates the loss of any one of the disjoint `domains`, and of any
+    /// one host outside them.
+    #[must_use]
+    pub fn with_domains(hosts: &[Host], domains: impl IntoIterator<Item = Vec<Slot>>) -> Self {
+        let mut failover = Self::new(hosts, Tolerance::One);
+        for slots in domains {
+            let ring = &failover.cluster.ring;
+            let mut positions: Vec<u32> = slots.iter().map(|slot| ring.position(*slot)).collect();
+            positions.sort_unstable();
+            let Some(&plan) = positions.first() else { continue };
+            positions.iter().for_each(|position| failover.plan_of[*position as usize] = plan);
+            failover.domains.insert(plan, positions);
+        }
+        failover
+    }
+
     /// Creates a planner for an existing cluster and its VMs.
     #[must_use]
     pub fn of(cluster: Cluster, tolerance: Tolerance) -> Self {
@@ -145,6 +168,8 @@ impl Failover {
             cluster,
             tolerance,
             plan_cache: PlanCache::new(hosts),
+            plan_of: (0..hosts).collect(),
+            domains: BTreeMap::new(),
             partners: vec![BTreeMap::new(); hosts as usize],
             scratch: Scratch::default(),
             merged: Vec::new(),
@@ -360,9 +385,11 @@ impl Failover {
     /// Recomputes the restart plan for the loss of one host. Returns the steps that changed if two
     /// host failures are tolerated, so that the two-host plans can be updated.
     fn replan_single(&mut self, lost: LostHosts, position: u32) -> Vec<StepChange> {
-        let steps = if self.cluster.counted(position) {
+        let positions = self.positions_of(lost);
+        let is_held = self.plan_of[position as usize] == position;
+        let steps = if is_held && positions.iter().any(|it| self.cluster.counted(*it)) {
             self.plans_made += 1;
-            self.cluster.steps(lost.positions(), &mut self.scratch)
+            self.cluster.steps(&positions, &mut self.scratch)
         } else {
             Vec::new()
         };
@@ -376,6 +403,14 @@ impl Failover {
             trial.undo.push(Undo::Replaced { plan: position, steps: before });
         }
         changes
+    }
+
+    /// Returns the ring positions of the hosts whose loss a plan covers.
+    fn positions_of(&self, lost: LostHosts) -> Vec<u32> {
+        match self.domains.get(&lost.positions()[0]) {
+            Some(all) => all.iter().copied().filter(|it| self.cluster.counted(*it)).collect(),
+            None => lost.positions().to_vec(),
+        }
     }
 
     fn store_plan(&mut self, plan: u32, steps: &[RestartStep]) {
@@ -408,14 +443,15 @@ impl Failover {
     /// Reports the VMs that cannot be restarted after losing the hosts `lost`. Recomputes the
     /// restart plan, because the cache stores only part of a plan for two lost hosts.
     fn shortfall(&mut self, lost: LostHosts) -> Shortfall {
-        let steps = self.cluster.steps(lost.positions(), &mut self.scratch);
+        let positions = self.positions_of(lost);
+        let steps = self.cluster.steps(&positions, &mut self.scratch);
         let unplaced: Vec<Handle> =
             steps.iter().filter(|step| step.target == NOWHERE).map(|step| step.vm).collect();
         let first = *unplaced.first().expect("an uncovered loss has an unplaced VM");
         let needs = |vm: Handle| self.cluster.expect_placed(vm).vm.demand;
         let slot = |position: &u32| self.cluster.ring.slot(*position);
         Shortfall::Loss {
-            lost: lost.positions().iter().map(slot).collect(),
+            lost: positions.iter().map(slot).collect(),
             vms: unplaced.len() as u32,
             missing: unplaced.iter().fold(CpuMemory::NONE, |sum, vm| sum.plus(needs(*vm))),
             vm: first,

@@ -60,12 +60,15 @@ fn room_in_group(
     bucket.is_some() && run.count() + restarted.count() < cluster.group(group).limit as usize
 }
 
-/// Returns every combination of lost hosts that the cluster must tolerate under `tolerance`.
-fn losses(cluster: &Cluster, tolerance: Tolerance) -> Vec<Vec<Slot>> {
+/// Returns every combination of lost hosts that `failover` must tolerate in `cluster`.
+fn losses(cluster: &Cluster, failover: &Failover) -> Vec<Vec<Slot>> {
     let counted: Vec<Slot> =
         (0..cluster.hosts()).filter(|slot| cluster.host(*slot).counted).collect();
-    let mut losses: Vec<Vec<Slot>> = counted.iter().map(|slot| vec![*slot]).collect();
-    if tolerance == Tolerance::Two {
+    let plan_of = |slot: Slot| failover.plan_of[cluster.ring.position(slot) as usize];
+    let mut domains: BTreeMap<u32, Vec<Slot>> = BTreeMap::new();
+    counted.iter().for_each(|slot| domains.entry(plan_of(*slot)).or_default().push(*slot));
+    let mut losses: Vec<Vec<Slot>> = domains.into_values().collect();
+    if failover.tolerance == Tolerance::Two {
         for (nth, a) in counted.iter().enumerate() {
             losses.extend(counted[nth + 1..].iter().map(|b| vec![*a, *b]));
         }
@@ -73,8 +76,8 @@ fn losses(cluster: &Cluster, tolerance: Tolerance) -> Vec<Vec<Slot>> {
     losses
 }
 
-fn covered(cluster: &Cluster, tolerance: Tolerance) -> bool {
-    losses(cluster, tolerance)
+fn covered(cluster: &Cluster, failover: &Failover) -> bool {
+    losses(cluster, failover)
         .iter()
         .all(|lost| plain(cluster, lost).iter().all(|(_, target)| target.is_some()))
 }
@@ -85,18 +88,20 @@ fn covered(cluster: &Cluster, tolerance: Tolerance) -> bool {
 fn check_plans(failover: &mut Failover) {
     let holds = failover.holds();
     let cluster = failover.cluster.clone();
-    assert_eq!(holds.is_ok(), covered(&cluster, failover.tolerance), "{holds:?}");
-    for lost in losses(&cluster, failover.tolerance) {
+    assert_eq!(holds.is_ok(), covered(&cluster, failover), "{holds:?}");
+    for lost in losses(&cluster, failover) {
         let expected = plain(&cluster, &lost);
         assert_eq!(cluster.restart_plan(&lost), expected, "restart plan for {lost:?}");
         let mut cached = BTreeMap::new();
         let at: Vec<u32> = lost.iter().map(|slot| cluster.ring.position(*slot)).collect();
         let plans = match at.as_slice() {
-            [a, b] => match failover.partners[*a as usize].get(b) {
-                Some(pair) => vec![*a, *b, *pair],
-                None => vec![*a, *b],
-            },
-            single => single.to_vec(),
+            [a, b] if failover.tolerance == Tolerance::Two => {
+                match failover.partners[*a as usize].get(b) {
+                    Some(pair) => vec![*a, *b, *pair],
+                    None => vec![*a, *b],
+                }
+            }
+            domain => vec![failover.plan_of[domain[0] as usize]],
         };
         for plan in plans {
             assert!(!failover.plan_cache.plan(plan).dirty);
@@ -200,6 +205,10 @@ fn operation(hosts: u32) -> impl Strategy<Value = Operation> {
 /// Builds a test cluster in which anti-affinity can apply per host or per rack of three hosts.
 /// Leftover hosts belong to no rack.
 fn test_cluster(hosts: u32, standby: u32, tolerance: Tolerance) -> Failover {
+    cluster_with(hosts, standby, |hosts| Failover::new(hosts, tolerance))
+}
+
+fn cluster_with(hosts: u32, standby: u32, new: impl Fn(&[Host]) -> Failover) -> Failover {
     let hosts: Vec<Host> = (0..hosts)
         .map(|slot| Host {
             limit: CpuMemory::new(10 + u64::from(slot) % 3, 12),
@@ -209,7 +218,7 @@ fn test_cluster(hosts: u32, standby: u32, tolerance: Tolerance) -> Failover {
         })
         .collect();
     let racks = hosts.len() as u32 / 3;
-    let mut failover = Failover::new(&hosts, tolerance);
+    let mut failover = new(&hosts);
     failover.set_scope(0, Some);
     failover.set_scope(1, |slot| (slot / 3 < racks).then_some(slot / 3));
     for group in 0..GROUPS {
@@ -221,7 +230,6 @@ fn test_cluster(hosts: u32, standby: u32, tolerance: Tolerance) -> Failover {
 }
 
 fn run(failover: &mut Failover, operations: Vec<Operation>) {
-    let tolerance = failover.tolerance;
     let mut placed: Vec<Handle> = Vec::new();
     let mut vacant: Vec<Handle> = (0..200).rev().collect();
     for operation in operations {
@@ -236,7 +244,7 @@ fn run(failover: &mut Failover, operations: Vec<Operation>) {
                 let mut after = failover.cluster().clone();
                 after.place(handle, vm.clone(), slot);
                 let answer = failover.would_hold(handle, &vm, slot);
-                assert_eq!(answer.is_ok(), covered(&after, tolerance), "{answer:?}");
+                assert_eq!(answer.is_ok(), covered(&after, failover), "{answer:?}");
                 if let Err(Shortfall::Loss { lost, vms, vm, .. }) = &answer {
                     let plan = plain(&after, lost);
                     let unplaced: Vec<Handle> =
@@ -292,6 +300,18 @@ proptest! {
         operations in prop::collection::vec(operation(14), 1..120),
     ) {
         run(&mut test_cluster(hosts, standby, Tolerance::One), wrap_slots(operations, hosts));
+    }
+
+    #[test]
+    fn cached_domain_failure_plans_match_recomputed_plans_after_random_operations(
+        hosts in 1u32..14,
+        size in 1usize..5,
+        operations in prop::collection::vec(operation(14), 1..120),
+    ) {
+        let slots: Vec<Slot> = (0..hosts).collect();
+        let domains = || slots.chunks_exact(size).map(<[Slot]>::to_vec);
+        let mut failover = cluster_with(hosts, 0, |hosts| Failover::with_domains(hosts, domains()));
+        run(&mut failover, wrap_slots(operations, hosts));
     }
 
     #[test]

@@ -214,7 +214,7 @@ impl NodeSession {
     fn is_registration_current(&self) -> bool {
         let fleet = self.shared.published.fleet.borrow();
         fleet.host(self.host).is_some_and(|host| match host.state {
-            HostState::Connected { .. } => *host.facts == self.facts,
+            HostState::Connected { .. } => host.has_reported(&self.facts),
             HostState::Silent { .. } => false,
         })
     }

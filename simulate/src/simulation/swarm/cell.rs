@@ -4,7 +4,7 @@ use super::Violation;
 use super::coverage::{Coverage, Occasion};
 use super::features::Features;
 use super::nodes::{self, Outages};
-use super::properties;
+use super::{host_groups, properties};
 use crate::simulation::Trace;
 use crate::simulation::invariants::{Step, capacity, quotas, volumes};
 use crate::simulation::rng::SimRng;
@@ -121,6 +121,7 @@ impl Cell {
         let broken = capacity::check(&step).or_else(|| quotas::check(&step));
         broken.or_else(|| volumes::check(&step)).map_or(Ok(()), Err)?;
         properties::check_step(self, &step)?;
+        host_groups::check_claims(self)?;
         Ok(answer)
     }
 
@@ -139,6 +140,9 @@ impl Cell {
         self.plan()?;
         if !self.is_mover_paused {
             self.migrate()?;
+            host_groups::run_tool(self)?;
+            let steps = self.mover.plan_rolling(&self.fleet, Timestamp(self.now));
+            host_groups::advance(self, steps)?;
         }
         Ok(self.fleet.index() > index)
     }

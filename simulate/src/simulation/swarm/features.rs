@@ -108,7 +108,9 @@ impl Features {
         facts.into_iter().for_each(|(feature, applies)| found.set(feature, applies));
         match cluster.policy.admission {
             Admission::Off => {}
-            Admission::HostFailures { .. } => found.set(Feature::HostFailures, true),
+            Admission::HostFailures { .. } | Admission::DomainFailure { .. } => {
+                found.set(Feature::HostFailures, true)
+            }
             Admission::Percentage { .. } => found.set(Feature::Percentage, true),
             Admission::FailoverHosts { .. } => found.set(Feature::FailoverHosts, true),
             Admission::Slots { .. } => found.set(Feature::Slots, true),

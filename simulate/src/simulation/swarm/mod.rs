@@ -21,6 +21,7 @@ mod clients;
 mod coverage;
 mod dump;
 mod features;
+mod host_groups;
 mod nodes;
 mod operator;
 mod oracle;
@@ -38,6 +39,7 @@ use operator::Operator;
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+/// The rounds that share the budget of steps. One more adds the operations on groups of hosts.
 const ROUNDS: u64 = 3;
 /// One tick of the swarm simulation uses up this many steps of the [`Options::steps`] budget.
 const STEPS_PER_TICK: u64 = 200;
@@ -95,10 +97,13 @@ pub fn run_many(seeds: Range<u64>, steps: u64) -> (Vec<(u64, Violation)>, Covera
 
 fn run_rounds(cell: &mut Cell, operator: &mut Operator, ticks: u64) -> Result<(), Violation> {
     operator.set_up(cell)?;
-    for _ in 0..ROUNDS {
+    for round in 0..=ROUNDS {
         cell.has_faults = true;
         for _ in 0..ticks {
             operator.act(cell)?;
+            if round == ROUNDS {
+                host_groups::act(cell)?;
+            }
             cell.tick()?;
         }
         cell.has_faults = false;
@@ -106,6 +111,7 @@ fn run_rounds(cell: &mut Cell, operator: &mut Operator, ticks: u64) -> Result<()
         operator.end_faults(cell)?;
         cell.settle()?;
         properties::check_settled(cell)?;
+        host_groups::check_settled(cell)?;
         properties::try_on_forks(cell)?;
     }
     cell.fleet.check_invariants()

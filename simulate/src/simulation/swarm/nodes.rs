@@ -42,6 +42,9 @@ pub fn power_on(cell: &mut Cell, host: HostId) -> Result<(), Violation> {
         return Ok(());
     };
     facts.boot_id = cell.now.to_string();
+    // A node does not report the labels that operators have set.
+    let set = cell.fleet.host(host).map(|it| &it.meta.labels);
+    facts.labels.retain(|name, _| set.is_none_or(|set| !set.contains_key(name)));
     cell.apply(CommandBody::HostSeen { host, facts }).map(drop)
 }
 

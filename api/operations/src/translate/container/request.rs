@@ -14,6 +14,7 @@ use crate::translate::network::nic::EndpointRequest;
 use crate::translate::network::ports::Binding;
 use crate::translate::volume::mounts::Mount;
 use berth_model::container::NetworkMode;
+use berth_model::container::disk_limits::DiskLimits;
 use berth_model::{Bytes, MilliCpus, RestartPolicy, notation};
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
@@ -81,6 +82,12 @@ pub struct HostConfig {
     pub extra_hosts: Option<Vec<String>>,
     pub storage_opt: Option<BTreeMap<String, String>>,
     pub shm_size: Option<i64>,
+    pub blkio_device_read_bps: Option<Vec<ThrottleDevice>>,
+    pub blkio_device_write_bps: Option<Vec<ThrottleDevice>>,
+    #[serde(rename = "BlkioDeviceReadIOps")]
+    pub blkio_device_read_iops: Option<Vec<ThrottleDevice>>,
+    #[serde(rename = "BlkioDeviceWriteIOps")]
+    pub blkio_device_write_iops: Option<Vec<ThrottleDevice>>,
     pub cpu_shares: Option<i64>,
     pub cpuset_cpus: Option<String>,
     pub memory_reservation: Option<i64>,
@@ -104,6 +111,15 @@ pub struct HostConfig {
     pub annotations: Option<BTreeMap<String, String>>,
     pub cpu_count: Option<i64>,
     pub cpu_percent: Option<i64>,
+}
+
+/// A disk limit. The path names a device of the client's usual host, so the limit applies to all
+/// disks of the VM. A rate of zero sets no limit.
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ThrottleDevice {
+    pub path: Option<String>,
+    pub rate: Option<u64>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
@@ -155,6 +171,9 @@ impl CreateRequest {
         let host = self.host_config.as_ref().unwrap_or(&default_host);
         let memory = host.memory()?;
         let cpu_shares = host.cpu_shares()?;
+        let mut labels = self.labels.clone().unwrap_or_default();
+        DiskLimits::check(&labels).map_err(Invalid::bad)?;
+        host.disk_limits().lower(&mut labels);
         Ok(ContainerOptions {
             entrypoint: self.entrypoint.clone().map(|words| words.0),
             command: self.cmd.clone().map(|words| words.0).unwrap_or_default(),
@@ -191,7 +210,7 @@ impl CreateRequest {
                 0 => None,
                 size => Some(bytes("ShmSize", size)?),
             },
-            labels: self.labels.clone().unwrap_or_default(),
+            labels,
             confinement: confinement::read(host)?,
             memory_reservation: host.memory_reservation()?,
             cpu_shares,
@@ -237,6 +256,18 @@ impl CreateRequest {
 }
 
 impl HostConfig {
+    fn disk_limits(&self) -> DiskLimits {
+        let lists = [
+            &self.blkio_device_read_bps,
+            &self.blkio_device_write_bps,
+            &self.blkio_device_read_iops,
+            &self.blkio_device_write_iops,
+        ];
+        DiskLimits::from_rates(lists.map(|list| {
+            list.iter().flatten().filter_map(|device| device.rate).filter(|rate| *rate > 0).min()
+        }))
+    }
+
     /// Parses the restart policy. An auto-remove container cannot have a restart policy.
     fn restart(&self) -> Result<RestartPolicy, Invalid> {
         let policy = restart::read(

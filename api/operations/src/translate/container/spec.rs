@@ -7,6 +7,7 @@ use super::request::NO_SWAP;
 use super::{confinement, signal};
 use crate::translate::Invalid;
 use crate::translate::volume::mounts;
+use berth_model::container::disk_limits::DiskLimits;
 use berth_model::container::{BOOT_LABEL, COLD_BOOT, NetworkMode, label_warnings};
 use berth_model::endpoint::EndpointDefaults;
 use berth_model::image::ImageConfig;
@@ -123,6 +124,7 @@ pub fn merge(
     };
     let mut labels = config.labels.clone();
     labels.extend(options.labels);
+    DiskLimits::check(&labels).map_err(Invalid::bad)?;
     if let Some(value) = labels.get(BOOT_LABEL).filter(|value| *value != COLD_BOOT) {
         return Err(Invalid::bad(format!(
             "unknown label value {BOOT_LABEL}={value}; use {COLD_BOOT} to boot the VM from \

@@ -6,7 +6,8 @@ use super::network_connect::LINK_LOCAL;
 use super::{Field, FieldRefusal};
 use serde_json::Value;
 
-const BLOCK_IO: &str = "disk throughput limits are not implemented; leave the blkio options out";
+const BLOCK_IO: &str = "disk weights are not implemented; set limits with --device-read-bps, \
+     --device-write-bps, --device-read-iops or --device-write-iops";
 const MEMORY_SET: &str = "a container VM has one memory node, number 0; leave --cpuset-mems out";
 const REALTIME: &str = "real-time scheduling is not available; leave the --cpu-rt options out";
 const WINDOWS: &str = "berth runs Linux containers; leave this Windows option out";
@@ -66,18 +67,18 @@ pub const CONTAINER_CREATE: &[Field] = &[
     Field("HostConfig.BlkioWeightDevice", NotYet(BLOCK_IO, &[])),
     Field("HostConfig.BlkioWeightDevice[].Path", Within),
     Field("HostConfig.BlkioWeightDevice[].Weight", Within),
-    Field("HostConfig.BlkioDeviceReadBps", NotYet(BLOCK_IO, &[])),
-    Field("HostConfig.BlkioDeviceReadBps[].Path", Within),
-    Field("HostConfig.BlkioDeviceReadBps[].Rate", Within),
-    Field("HostConfig.BlkioDeviceWriteBps", NotYet(BLOCK_IO, &[])),
-    Field("HostConfig.BlkioDeviceWriteBps[].Path", Within),
-    Field("HostConfig.BlkioDeviceWriteBps[].Rate", Within),
-    Field("HostConfig.BlkioDeviceReadIOps", NotYet(BLOCK_IO, &[])),
-    Field("HostConfig.BlkioDeviceReadIOps[].Path", Within),
-    Field("HostConfig.BlkioDeviceReadIOps[].Rate", Within),
-    Field("HostConfig.BlkioDeviceWriteIOps", NotYet(BLOCK_IO, &[])),
-    Field("HostConfig.BlkioDeviceWriteIOps[].Path", Within),
-    Field("HostConfig.BlkioDeviceWriteIOps[].Rate", Within),
+    Field("HostConfig.BlkioDeviceReadBps", Honoured),
+    Field("HostConfig.BlkioDeviceReadBps[].Path", Honoured),
+    Field("HostConfig.BlkioDeviceReadBps[].Rate", Honoured),
+    Field("HostConfig.BlkioDeviceWriteBps", Honoured),
+    Field("HostConfig.BlkioDeviceWriteBps[].Path", Honoured),
+    Field("HostConfig.BlkioDeviceWriteBps[].Rate", Honoured),
+    Field("HostConfig.BlkioDeviceReadIOps", Honoured),
+    Field("HostConfig.BlkioDeviceReadIOps[].Path", Honoured),
+    Field("HostConfig.BlkioDeviceReadIOps[].Rate", Honoured),
+    Field("HostConfig.BlkioDeviceWriteIOps", Honoured),
+    Field("HostConfig.BlkioDeviceWriteIOps[].Path", Honoured),
+    Field("HostConfig.BlkioDeviceWriteIOps[].Rate", Honoured),
     Field("HostConfig.CpuPeriod", Honoured),
     Field("HostConfig.CpuQuota", Honoured),
     Field("HostConfig.CpuRealtimePeriod", Never(REALTIME, &[])),

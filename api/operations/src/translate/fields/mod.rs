@@ -164,7 +164,15 @@ const UPDATED: [&str; 11] = [
 /// `HostConfig` fields that are supported when a container is created but that `docker update`
 /// cannot change. Any other field of an update's body that is not in [`UPDATED`] is unsupported
 /// even at creation.
-const FIXED: [&str; 3] = ["Init", "MemorySwappiness", "Ulimits"];
+const FIXED: [&str; 7] = [
+    "BlkioDeviceReadBps",
+    "BlkioDeviceReadIOps",
+    "BlkioDeviceWriteBps",
+    "BlkioDeviceWriteIOps",
+    "Init",
+    "MemorySwappiness",
+    "Ulimits",
+];
 
 /// Like [`check_container_create`], for `POST /containers/{id}/update`, whose body is a subset of
 /// `HostConfig`.

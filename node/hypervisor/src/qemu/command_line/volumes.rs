@@ -38,13 +38,17 @@ pub fn content_of(node: &str, writes: bool, file: &Path, direct: bool) -> Value 
     })
 }
 
+pub(in crate::qemu) fn device_id(disk: &VolumeDisk) -> String {
+    format!("{}-disk", disk.volume.id.serial())
+}
+
 /// Returns the devices for all volumes in hot-plug order. Function 0 of each port comes last,
 /// because the guest scans the other functions when function 0 appears.
 pub fn devices(disks: &[VolumeDisk]) -> impl Iterator<Item = Value> {
     disks.iter().enumerate().rev().map(|(position, disk)| {
         let serial = disk.volume.id.serial();
         json!({
-            "driver": "virtio-blk-pci", "id": format!("{serial}-disk"), "drive": serial,
+            "driver": "virtio-blk-pci", "id": device_id(disk), "drive": serial,
             "bus": format!("rp{}", FIRST_PORT + position / FUNCTIONS),
             "addr": format!("0.{}", position % FUNCTIONS), "multifunction": true,
             "serial": serial, "discard": true,

@@ -4,7 +4,7 @@
 use super::{AdmissionRequest, LoadBasis, left_after};
 use crate::fleet::Fleet;
 use berth_model::placement::explanation::PlacementRefusal;
-use berth_model::{Bytes, Host, Permille, Resources};
+use berth_model::{Bytes, ClusterId, Host, Permille, Resources};
 
 impl Fleet {
     /// Returns the allocatable CPU and memory of a host, after reserve and overcommit.
@@ -47,15 +47,14 @@ impl Fleet {
 
     /// Checks that the fractions `cpu` and `memory` of the cluster's allocatable capacity would
     /// stay free for failover.
-    pub(super) fn check_failover_share(
+    pub(crate) fn check_failover_share(
         &self,
-        host: &Host,
-        request: &AdmissionRequest<'_>,
+        cluster: ClusterId,
+        charge: Resources,
         cpu: Permille,
         memory: Permille,
     ) -> Result<(), PlacementRefusal> {
-        let load = self.load_of_cluster(host.cluster);
-        let charge = request.demand.charge(host.facts.vm_overhead);
+        let load = self.load_of_cluster(cluster);
         let limit = Resources {
             cpu: load.limit.cpu.permille(left_after(cpu)),
             memory: load.limit.memory.permille(left_after(memory)),

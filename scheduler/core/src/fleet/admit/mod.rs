@@ -367,7 +367,10 @@ fn admission(
 ) -> Result<(), PlacementRefusal> {
     let Some(cluster) = fleet.cluster(host.cluster) else { return Ok(()) };
     match &cluster.policy.admission {
-        Admission::Off | Admission::HostFailures { .. } | Admission::Slots { .. } => Ok(()),
+        Admission::Off
+        | Admission::HostFailures { .. }
+        | Admission::DomainFailure { .. }
+        | Admission::Slots { .. } => Ok(()),
         Admission::FailoverHosts { hosts } => {
             if hosts.contains(&host.id) && fleet.is_reserved_for_failover(host) {
                 return Err(PlacementRefusal::FailoverHost);
@@ -377,7 +380,10 @@ fn admission(
         Admission::Percentage { cpu, memory } => match request.load {
             LoadBasis::Ever => Ok(()),
             LoadBasis::Now if request.recovers || stays_in_cluster(fleet, host, request) => Ok(()),
-            LoadBasis::Now => fleet.check_failover_share(host, request, *cpu, *memory),
+            LoadBasis::Now => {
+                let charge = request.demand.charge(host.facts.vm_overhead);
+                fleet.check_failover_share(host.cluster, charge, *cpu, *memory)
+            }
         },
     }
 }
@@ -397,6 +403,7 @@ pub fn failover_hosts(admission: &Admission) -> Option<&BTreeSet<HostId>> {
         Admission::Off
         | Admission::HostFailures { .. }
         | Admission::Percentage { .. }
+        | Admission::DomainFailure { .. }
         | Admission::Slots { .. } => None,
     }
 }

@@ -147,6 +147,15 @@ fn check_admission(admission: &Admission) -> Result<(), Rejection> {
             Err(zero("number of failover hosts"))
         }
         Admission::FailoverHosts { .. } => Ok(()),
+        Admission::DomainFailure { level } if (1..=255).contains(&level.len()) => Ok(()),
+        Admission::DomainFailure { .. } => {
+            let rule = "must name a level of fault domains, such as rack".to_owned();
+            Err(Rejection::Invalid {
+                what: "failure domain".to_owned(),
+                value: String::new(),
+                rule,
+            })
+        }
         Admission::Slots { cpu, memory, failures } => {
             if *cpu == MilliCpus::ZERO {
                 return Err(zero("slot cpu"));

@@ -65,6 +65,7 @@ impl Fleet {
         self.api_addresses = OrdMap::new();
         self.fail_overwriting_jobs();
         self.forget_migrations();
+        self.stop_rolling_after_restore();
         let awaited: OrdSet<HostId> = self.hosts.keys().copied().collect();
         self.roll_call = (!awaited.is_empty()).then_some(RollCall { since: self.time, awaited });
     }
@@ -90,6 +91,7 @@ impl Fleet {
             | CommandBody::Reserve(_)
             | CommandBody::Migrate { .. }
             | CommandBody::ShutDownHost { .. }
+            | CommandBody::RollMaintenance { .. }
             | CommandBody::CreateVolume(_)
             | CommandBody::RemoveVolume { .. }
             | CommandBody::ResizeVolume { .. }
@@ -119,6 +121,8 @@ impl Fleet {
             | CommandBody::HostSilent { .. }
             | CommandBody::SetMaintenance { .. }
             | CommandBody::DrainHost { .. }
+            | CommandBody::DrainHosts { .. }
+            | CommandBody::ChangeHosts { .. }
             | CommandBody::CancelMigration { .. }
             | CommandBody::RecordImage(_)
             | CommandBody::Observe { .. }

@@ -26,7 +26,11 @@ impl Fleet {
         }
         let keep_maintenance = match &cluster.drain {
             Some(drain) => drain.keep_maintenance.clone(),
-            None => self.hosts_of(id).filter(|it| it.maintenance).map(|it| it.id).collect(),
+            None => {
+                let kept =
+                    self.hosts_of(id).filter(|it| it.maintenance && !self.is_closed_by_rolling(it));
+                kept.map(|it| it.id).collect()
+            }
         };
         let drain = ClusterDrain { to, move_pinned, keep_maintenance };
         self.change_cluster(at, id, ChangedPart::Drain, |cluster| cluster.drain = Some(drain))?;
@@ -46,6 +50,9 @@ impl Fleet {
         let Some(drain) = cluster.drain.clone() else { return Ok(Change::Nothing) };
         let hosts: Vec<HostId> = self.levels.hosts_of(id).collect();
         for host in hosts {
+            if self.hand_over_to_rolling(at, id, host, drain.keep_maintenance.contains(&host)) {
+                continue;
+            }
             if !drain.keep_maintenance.contains(&host) {
                 // Leaving maintenance fails for a host below the cluster's CPU level. Ignore the
                 // error, so that the host stays in maintenance.

@@ -27,7 +27,7 @@ impl Fleet {
         &mut self,
         at: ApplyContext,
         id: HostId,
-        facts: HostFacts,
+        mut facts: HostFacts,
     ) -> Answer {
         check_name(NameKind::Host, &facts.name)?;
         if self.names.hosts.get(&facts.name).is_some_and(|holder| *holder != id) {
@@ -47,11 +47,15 @@ impl Fleet {
         };
         if let Some(before) = &before
             && connected.is_some()
-            && *before.facts == facts
+            && before.has_reported(&facts)
             && before.cluster == cluster
         {
             return Ok(Change::Nothing);
         }
+        // A label of the node replaces an operator's label of the same name.
+        let mut labels = before.as_ref().map(|host| host.meta.labels.clone()).unwrap_or_default();
+        labels.retain(|name, _| !facts.labels.contains_key(name));
+        facts.labels.extend(labels.clone());
         let old_cpu = before.as_ref().map(|host| (host.cluster, host.facts.cpu_level()));
         let has_other_flags = self.cluster(cluster).is_some_and(|it| it.checks_cpu_flags())
             && before.as_ref().is_some_and(|host| {
@@ -82,11 +86,12 @@ impl Fleet {
                 facts: Arc::new(facts.clone()),
                 held: HostAllocations::default(),
                 row: 0,
-                // The metadata has no labels, because a host's labels are stored in `HostFacts`.
+
                 meta: at.meta(EndpointId::SYSTEM, BTreeMap::new()),
             },
         };
         host.cluster = cluster;
+        host.meta.labels = labels;
         host.state = connected.unwrap_or(HostState::Connected { since: at.time });
         host.meta.modified = at.index;
         host.facts = Arc::new(facts);
@@ -162,6 +167,7 @@ impl Fleet {
         if !maintenance {
             self.end_drain(id);
             self.note_opportunity(at.index);
+            self.fail_undrained_host(at, id);
         }
         let kind = if maintenance {
             FleetEventKind::MaintenanceBegan

@@ -1,16 +1,19 @@
 //! Clusters: creation, configuration and removal.
 //!
 //! `hosts` and `datastores` have a cluster's members, `loads` its totals and `cpu_levels` its CPU
-//! level. `scope` limits placements to some clusters, and `drain` empties one.
+//! level. `scope` limits placements to some clusters, `drain` empties one, and
+//! `rolling` maintains its hosts in turn. `host_groups` changes several hosts at once.
 //! `availability` handles failures, and `placement_conflicts` detects concurrent placements.
 
 pub(super) mod availability;
 pub(super) mod cpu_levels;
 pub(super) mod datastores;
 pub(super) mod drain;
+pub(super) mod host_groups;
 pub(super) mod hosts;
 pub(super) mod loads;
 pub(super) mod placement_conflicts;
+pub(super) mod rolling;
 pub(super) mod scope;
 
 use super::cell::bootstrap::{check_policy, id_taken};

@@ -62,12 +62,13 @@ impl Fleet {
         }
     }
 
-    /// Returns the host's cluster if its admission policy is `HostFailures` or `Slots`. The check
-    /// of those policies depends on every placement in the cluster.
+    /// Returns the host's cluster if its admission policy depends on every placement in the cluster.
     fn cluster_with_failover_capacity(&self, host: HostId) -> Option<ClusterId> {
         let cluster = self.cluster(self.host(host)?.cluster)?;
         match cluster.policy.admission {
-            Admission::HostFailures { .. } | Admission::Slots { .. } => Some(cluster.id),
+            Admission::HostFailures { .. }
+            | Admission::DomainFailure { .. }
+            | Admission::Slots { .. } => Some(cluster.id),
             Admission::Off | Admission::Percentage { .. } | Admission::FailoverHosts { .. } => None,
         }
     }

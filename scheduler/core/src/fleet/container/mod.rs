@@ -98,6 +98,10 @@ impl Fleet {
         if self.endpoint(endpoint).is_some_and(Endpoint::boots_cold) {
             spec.labels.insert(BOOT_LABEL.to_owned(), COLD_BOOT.to_owned());
         }
+        let ceiling = self.endpoint(endpoint).map(|endpoint| endpoint.extension.disk_limits());
+        if let Some(ceiling) = ceiling.filter(|ceiling| !ceiling.is_empty()) {
+            spec.limit_disks(ceiling);
+        }
         let more = Usage { disk: spec.demand.disk_total(), containers: 1, ..Usage::default() };
         match new.reservation {
             None if planted::is(Bug::QuotaUnchecked) => {}

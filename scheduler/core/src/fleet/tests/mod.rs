@@ -8,6 +8,7 @@ mod drains;
 mod extensions;
 mod external_networks;
 mod golden;
+mod host_groups;
 mod keys;
 mod migrations;
 mod migrations_random;

@@ -229,6 +229,18 @@ fn explaining_a_refusal_reads_only_the_hosts_of_the_endpoints_clusters() {
 }
 
 #[test]
+fn reservations_of_one_endpoint_or_host_are_found_without_reading_the_others() {
+    let mut cell = Cell::shared(3);
+    for n in 1..=6 {
+        cell.reserve(n, placement_spec(""), on(1 + n % 2)).unwrap();
+    }
+    let fleet = &cell.fleet;
+    assert_eq!(count_visits(|| fleet.reservations_of(OTHER_ENDPOINT).count()), (0, 0));
+    assert_eq!(count_visits(|| fleet.reservations_of(ENDPOINT).count()), (6, 6));
+    assert_eq!(count_visits(|| fleet.reservations_on(host_id(2)).count()), (3, 3));
+}
+
+#[test]
 fn creating_a_rule_reads_only_the_vms_of_its_endpoint() {
     let mut cell = Large::new(CLUSTER_HOSTS, Layout::Unlisted);
     let mut visits = Vec::new();

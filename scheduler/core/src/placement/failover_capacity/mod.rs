@@ -2,7 +2,7 @@
 //! [`failover`](berth_scheduler_solvers::failover), and keeps it up to date.
 //!
 //! There is one [`ClusterTracker`] for each cluster whose policy reserves capacity for restarts
-//! (host failures, failover hosts or slots). Hosts are numbered in host order, so admission control
+//! (host or domain failures, failover hosts or slots). Hosts are numbered in host order, so admission control
 //! checks the same plan that a restart would use. A plan considers these properties of a container
 //! VM or reservation: CPU and memory, priority, the hosts that reach its disks and networks and
 //! have its labels, required rules that separate or limit a count, and required host rules.
@@ -22,7 +22,9 @@ pub use subject::{MemberKey, MemberSpec, seed_of};
 
 use crate::fleet::Fleet;
 use berth_model::cluster::Admission;
-use berth_model::{Cluster, ClusterId, ContainerId, Host, HostId, PlacementRefusal, Victim};
+use berth_model::{
+    Cluster, ClusterId, ContainerId, Host, HostId, PlacementRefusal, Resources, Scope, Victim,
+};
 use berth_scheduler_solvers::failover::{Handle, Slot};
 use std::collections::{BTreeMap, BTreeSet};
 use tracker::ClusterTracker;
@@ -40,6 +42,7 @@ impl FailoverCapacity {
         match admission {
             Admission::HostFailures { .. }
             | Admission::FailoverHosts { .. }
+            | Admission::DomainFailure { .. }
             | Admission::Slots { .. } => true,
             Admission::Off | Admission::Percentage { .. } => false,
         }
@@ -128,6 +131,27 @@ impl FailoverCapacity {
     }
 }
 
+/// Checks that a cluster has the failover capacity that its policy reserves.
+pub fn check(fleet: &Fleet, cluster: &Cluster) -> Result<(), PlacementRefusal> {
+    if let Admission::Percentage { cpu, memory } = cluster.policy.admission {
+        return fleet.check_failover_share(cluster.id, Resources::default(), cpu, memory);
+    }
+    match FailoverCapacity::is_needed_for(&cluster.policy.admission) {
+        true => ClusterTracker::new(fleet, cluster).check(fleet),
+        false => Ok(()),
+    }
+}
+
+/// Returns the cluster's hosts, grouped by their fault domain at `level`. A host without that level
+/// is a group of its own.
+pub fn domains_of(fleet: &Fleet, cluster: ClusterId, level: &str) -> Vec<Vec<HostId>> {
+    let (scope, mut domains) = (Scope::Domain(level.to_owned()), BTreeMap::<_, Vec<_>>::new());
+    for host in fleet.hosts_of(cluster) {
+        domains.entry(fleet.bucket(host, &scope).ok_or(host.id)).or_default().push(host.id);
+    }
+    domains.into_values().collect()
+}
+
 /// Plans where the container VMs and reservations on the hosts `lost` would restart if those hosts
 /// failed. Returns `(VM or reservation, source host, target host)` for each, in the order of the
 /// plan. Omits those bound to their host.
@@ -155,7 +179,9 @@ pub fn restart_plan(
 pub fn restart_targets(fleet: &Fleet, cluster: &Cluster) -> BTreeMap<ContainerId, HostId> {
     if !matches!(
         cluster.policy.admission,
-        Admission::HostFailures { .. } | Admission::FailoverHosts { .. }
+        Admission::HostFailures { .. }
+            | Admission::DomainFailure { .. }
+            | Admission::FailoverHosts { .. }
     ) {
         return BTreeMap::new();
     }
@@ -169,7 +195,17 @@ pub fn restart_targets(fleet: &Fleet, cluster: &Cluster) -> BTreeMap<ContainerId
             tracker.take(fleet, host, MemberKey::Placed(Victim::ContainerVm(vm.id)), &member);
         }
     }
-    let targets = tracker.restart_plan(&lost).into_iter().filter_map(|(key, _, to)| {
+    let mut plan = tracker.restart_plan(&lost);
+    // First fit can fail for a part of a domain although it succeeds for the whole, which was checked.
+    if let Some(level) = cluster.policy.admission.failure_domain()
+        && plan.iter().any(|(.., to)| to.is_none())
+    {
+        let domains = domains_of(fleet, cluster.id, level);
+        let whole = domains.iter().find(|hosts| lost.iter().all(|host| hosts.contains(host)));
+        let whole = whole.map(|hosts| tracker.restart_plan(hosts));
+        plan = whole.filter(|it| it.iter().all(|(.., to)| to.is_some())).unwrap_or(plan);
+    }
+    let targets = plan.into_iter().filter_map(|(key, _, to)| {
         let MemberKey::Placed(Victim::ContainerVm(id)) = key else { return None };
         Some((id, to?))
     });

@@ -32,6 +32,8 @@ enum AdmissionModel {
 #[derive(Debug)]
 pub(super) struct ClusterTracker {
     model: AdmissionModel,
+    /// The level of the fault domains whose loss is tolerated.
+    failure_domain: Option<String>,
     hosts: Vec<HostId>,
     slots: BTreeMap<HostId, Slot>,
     members: BTreeMap<MemberKey, TrackedMember>,
@@ -64,6 +66,7 @@ impl ClusterTracker {
         let admission = match &cluster.policy.admission {
             kept @ Admission::FailoverHosts { .. } => kept.clone(),
             Admission::Off
+            | Admission::DomainFailure { .. }
             | Admission::HostFailures { .. }
             | Admission::Percentage { .. }
             | Admission::Slots { .. } => Admission::HostFailures { count: 1 },
@@ -87,6 +90,11 @@ impl ClusterTracker {
                 let size = SlotSize::Fixed(CpuMemory { cpu: cpu.0, memory: memory.0 });
                 AdmissionModel::Slots(SlotPolicy::new(size, u32::from(*failures)))
             }
+            Admission::DomainFailure { level } => {
+                let domains = super::domains_of(fleet, cluster.id, level).into_iter();
+                let domains = domains.map(|hosts| hosts.iter().map(|id| slots[id]).collect());
+                AdmissionModel::Failures(Box::new(Failover::with_domains(&planner_hosts, domains)))
+            }
             Admission::HostFailures { count: 2 } => {
                 AdmissionModel::Failures(Box::new(Failover::new(&planner_hosts, Tolerance::Two)))
             }
@@ -96,6 +104,7 @@ impl ClusterTracker {
         };
         let mut tracker = ClusterTracker {
             model: kept,
+            failure_domain: admission.failure_domain().map(str::to_owned),
             hosts: here.iter().map(|host| host.id).collect(),
             slots,
             members: BTreeMap::new(),
@@ -107,10 +116,13 @@ impl ClusterTracker {
             free: Vec::new(),
             next: 0,
         };
-        for host in here {
+        for host in &here {
             tracker.follow(fleet, host);
         }
-        for reservation in fleet.reservations() {
+        let mut held: Vec<_> =
+            here.iter().flat_map(|host| fleet.reservations_on(host.id)).collect();
+        held.sort_unstable_by_key(|reservation| reservation.id);
+        for reservation in held {
             tracker.follow_reservation(fleet, reservation.id, Some(reservation));
         }
         tracker
@@ -225,6 +237,16 @@ impl ClusterTracker {
             AdmissionModel::Failures(failover) => failover.would_hold(handle, &vm, slot),
             AdmissionModel::Dedicated(dedicated) => dedicated.would_hold(handle, &vm, slot),
             AdmissionModel::Slots(policy) => policy.would_hold(vm.demand),
+        };
+        outcome.map_err(|shortfall| self.refusal(fleet, &shortfall))
+    }
+
+    /// Checks that every loss that the policy covers is survivable now.
+    pub fn check(&mut self, fleet: &Fleet) -> Result<(), PlacementRefusal> {
+        let outcome = match &mut self.model {
+            AdmissionModel::Failures(failover) => failover.holds(),
+            AdmissionModel::Dedicated(dedicated) => dedicated.failover().holds(),
+            AdmissionModel::Slots(policy) => policy.holds(),
         };
         outcome.map_err(|shortfall| self.refusal(fleet, &shortfall))
     }
@@ -366,7 +388,12 @@ impl ClusterTracker {
         };
         match shortfall {
             Shortfall::Loss { lost, vms, missing, vm, .. } => {
-                let names: Vec<String> = lost.iter().map(name).collect();
+                let names = match (&self.failure_domain, &lost[..]) {
+                    (Some(level), [first, _, ..]) => {
+                        vec![format!("the {level} of {}", name(first))]
+                    }
+                    _ => lost.iter().map(name).collect(),
+                };
                 let (cpu, memory) = (MilliCpus(missing.cpu), Bytes(missing.memory));
                 let kept = format!(
                     "capacity is reserved for the loss of {}: {vms} of the VMs there could not be \

@@ -95,6 +95,7 @@ fn reserved_share(admission: &Admission) -> Option<(Permille, Permille)> {
         Admission::Off
         | Admission::HostFailures { .. }
         | Admission::FailoverHosts { .. }
+        | Admission::DomainFailure { .. }
         | Admission::Slots { .. } => None,
     }
 }

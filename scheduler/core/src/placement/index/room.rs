@@ -18,24 +18,30 @@ const CHECK_INTERVAL: usize = 256;
 impl PlacementIndex {
     /// Counts how many more such requests fit, up to `max`.
     pub fn room_for(&mut self, query: &PlacementQuery<'_>, max: u64) -> u64 {
-        self.sum_room(query).map_or_else(|| self.try_room(query, max, &|| false), |it| it.min(max))
+        self.sum_room(query)
+            .map_or_else(|| self.try_room(&[*query], max, &|| false), |it| it.min(max))
     }
 
-    /// Places up to `max` requests one at a time, and then undoes the placements. Stops early if
-    /// `is_cancelled`.
+    /// Places up to `max` requests one at a time, and then undoes the placements. Takes the next of the
+    /// `queries` whenever one is refused. Stops early if `is_cancelled`.
     pub(crate) fn try_room(
         &mut self,
-        query: &PlacementQuery<'_>,
+        queries: &[PlacementQuery<'_>],
         max: u64,
         is_cancelled: &dyn Fn() -> bool,
     ) -> u64 {
-        let mut tickets = Vec::new();
-        while (tickets.len() as u64) < max {
+        let (mut tickets, mut current, mut refused) = (Vec::new(), 0, 0);
+        while (tickets.len() as u64) < max && refused < queries.len() {
             if tickets.len().is_multiple_of(CHECK_INTERVAL) && is_cancelled() {
                 break;
             }
-            let Some(place) = self.decide(query) else { break };
-            tickets.push(self.take(query, &place));
+            let query = &queries[current];
+            if let Some(place) = self.decide(query) {
+                tickets.push(self.take(query, &place));
+                refused = 0;
+            } else {
+                (current, refused) = ((current + 1) % queries.len(), refused + 1);
+            }
         }
         let room = tickets.len() as u64;
         for ticket in tickets.into_iter().rev() {

@@ -197,7 +197,7 @@ impl World {
             if let Some(sum) = index.sum_room(&query) {
                 prop_assert_eq!(
                     sum.min(200),
-                    index.try_room(&query, 200, &|| false),
+                    index.try_room(&[query], 200, &|| false),
                     "{:?}",
                     query
                 );

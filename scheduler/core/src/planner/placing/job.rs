@@ -245,6 +245,7 @@ pub(super) fn is_retryable(rejection: &Rejection) -> bool {
         | Rejection::NetworkFull { .. }
         | Rejection::Immovable { .. }
         | Rejection::Migrating { .. }
+        | Rejection::RollingConflict(_)
         | Rejection::PortTaken { .. } => false,
     }
 }

@@ -30,6 +30,17 @@ impl<'a> Oracle<'a> {
             Some(Admission::HostFailures { count }) => {
                 self.with(request, host).surely_survives(host.cluster, *count > 1)
             }
+            Some(Admission::DomainFailure { level }) => {
+                let (after, hosts) = (self.with(request, host), || self.hosts_in(host.cluster));
+                let domain =
+                    |host: &'a Host| host.facts.supply.domain.iter().find(|(it, _)| it == level);
+                hosts().all(|one| {
+                    let lost = hosts().filter(|it| {
+                        it.id == one.id || domain(it).is_some() && domain(it) == domain(one)
+                    });
+                    after.surely_survives_loss(host.cluster, &Vec::from_iter(lost.map(|it| it.id)))
+                })
+            }
             Some(Admission::FailoverHosts { hosts }) => {
                 !hosts.contains(&host.id)
                     && self.with(request, host).surely_survives(host.cluster, false)
@@ -66,35 +77,31 @@ impl<'a> Oracle<'a> {
         used.sum::<u64>() <= slots.iter().rev().skip(failures).sum()
     }
 
-    /// Returns whether the cluster could certainly restart the VMs of any one failed host, or of
-    /// any two if `two` is set, in any order. The sufficient condition is that each affected VM has
-    /// a suitable surviving host with capacity for all affected VMs together.
+    /// Returns whether the cluster certainly survives the loss of any one host, or of any two.
     fn surely_survives(&self, cluster: ClusterId, two: bool) -> bool {
+        self.hosts_in(cluster).all(|one| {
+            let mut others = self.hosts_in(cluster).filter(|other| two || other.id == one.id);
+            others.all(|other| self.surely_survives_loss(cluster, &[one.id, other.id]))
+        })
+    }
+
+    /// Returns whether the cluster could restart the VMs of the `lost` hosts in any order. The
+    /// sufficient condition is that each has a suitable surviving host with capacity for all of them.
+    fn surely_survives_loss(&self, cluster: ClusterId, lost: &[HostId]) -> bool {
         let hosts: Vec<&Host> = self.hosts_in(cluster).collect();
-        let survives = |lost: [HostId; 2]| {
-            let victims = || self.occupants.iter().filter(|it| lost.contains(&it.host.id));
-            let load = sum(victims().map(|it| it.charge));
-            victims().all(|victim| {
-                let reaches = |host: &Host, id| host.facts.datastores.contains_key(id);
-                !self.has_required_rule(victim.endpoint, victim.labels)
-                    && hosts.iter().any(|host| {
-                        let labels = &host.facts.labels;
-                        is_available(host)
-                            && !lost.contains(&host.id)
-                            && victim.datastores.iter().all(|id| reaches(host, id))
-                            && victim.demand.host_labels.keys().all(|it| labels.contains_key(it))
-                            && covers(
-                                self.limit(host, host.facts.capacity),
-                                self.load(host.id) + load,
-                            )
-                    })
-            })
-        };
-        hosts.iter().all(|one| {
-            hosts
-                .iter()
-                .filter(|other| two || other.id == one.id)
-                .all(|it| survives([one.id, it.id]))
+        let victims = || self.occupants.iter().filter(|it| lost.contains(&it.host.id));
+        let load = sum(victims().map(|it| it.charge));
+        victims().all(|victim| {
+            let reaches = |host: &Host, id| host.facts.datastores.contains_key(id);
+            !self.has_required_rule(victim.endpoint, victim.labels)
+                && hosts.iter().any(|host| {
+                    let labels = &host.facts.labels;
+                    is_available(host)
+                        && !lost.contains(&host.id)
+                        && victim.datastores.iter().all(|id| reaches(host, id))
+                        && victim.demand.host_labels.keys().all(|it| labels.contains_key(it))
+                        && covers(self.limit(host, host.facts.capacity), self.load(host.id) + load)
+                })
         })
     }
 

@@ -53,7 +53,12 @@ fn fill(
     // each reservation ID. The `capacity` query assumes that they are zero, so use such IDs under
     // those admission modes.
     let has_plan = |mode: &Admission| {
-        matches!(mode, Admission::HostFailures { .. } | Admission::FailoverHosts { .. })
+        matches!(
+            mode,
+            Admission::HostFailures { .. }
+                | Admission::DomainFailure { .. }
+                | Admission::FailoverHosts { .. }
+        )
     };
     if cell.fleet.clusters().any(|cluster| has_plan(&cluster.policy.admission)) {
         let ids = 1..=u128::from(COUNTED_MAX);

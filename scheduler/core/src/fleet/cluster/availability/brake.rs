@@ -2,8 +2,9 @@
 //! the schedulers are the likelier cause, and restarting all their VMs would make things worse.
 //!
 //! Guarantees: the brake engages with the command that crosses the threshold, seconds before any of
-//! the hosts can be declared dead. A single host never engages it. It releases when the number of
-//! unresponsive hosts is back within the threshold, or on an operator's command.
+//! the hosts can be declared dead. A single host never engages it, and neither does one fault domain
+//! whose loss its cluster tolerates. It releases when the number of unresponsive hosts is back within
+//! the threshold, or on an operator's command.
 
 use super::put;
 use crate::fleet::{ApplyContext, Fleet};
@@ -49,9 +50,10 @@ impl Fleet {
             return;
         }
         let recent = self.incidents().rev().take_while(|one| one.began.0 + WINDOW_MS >= at.time.0);
-        let lost = recent.filter(|one| self.is_lost(one));
-        let (in_cluster, in_cell) =
-            lost.fold((0, 0), |(own, all), one| (own + u32::from(one.cluster == cluster), all + 1));
+        let lost = self.untolerated(recent);
+        let (in_cluster, in_cell) = lost
+            .into_iter()
+            .fold((0, 0), |(own, all), one| (own + u32::from(one.cluster == cluster), all + 1));
         if self.is_too_many_for_cell(in_cell) {
             let clusters: Vec<ClusterId> = self.clusters.keys().copied().collect();
             for cluster in clusters {
@@ -69,7 +71,7 @@ impl Fleet {
             return;
         }
         let (mut in_cell, mut in_clusters) = (0, BTreeMap::<ClusterId, u32>::new());
-        for incident in self.silences().filter(|one| self.is_lost(one)) {
+        for incident in self.untolerated(self.silences()) {
             in_cell += 1;
             if self.is_too_many_for_cell(in_cell) {
                 return;
@@ -82,6 +84,21 @@ impl Fleet {
                 self.set_brake(at, cluster, false);
             }
         }
+    }
+
+    /// Returns the incidents that count for the brake. A cluster's incidents do not count if they are
+    /// all in one fault domain whose loss it tolerates.
+    fn untolerated<'a>(&self, incidents: impl Iterator<Item = &'a Incident>) -> Vec<&'a Incident> {
+        let mut lost: Vec<&Incident> = incidents.filter(|one| self.is_lost(one)).collect();
+        let mut domains = BTreeMap::new();
+        for one in &lost {
+            let admission = self.cluster(one.cluster).map(|cluster| &cluster.policy.admission);
+            let Some(level) = admission.and_then(|it| it.failure_domain()) else { continue };
+            let domain = self.host_position(one.host).and_then(|it| it.domain(level));
+            domains.entry(one.cluster).or_insert(domain).take_if(|first| Some(*first) != domain);
+        }
+        lost.retain(|one| domains.get(&one.cluster).is_none_or(Option::is_none));
+        lost
     }
 
     /// Returns whether the incident's host counts as unresponsive for the HA circuit breaker. Hosts

@@ -19,6 +19,14 @@ impl Fleet {
         self.migrate(self.at_present(), moves, why).map(|_| ())
     }
 
+    /// Applies the effect of a `DrainHost` command to the planner's copy of the fleet.
+    pub(crate) fn project_drain(&mut self, host: HostId) {
+        if self.drain_of(host).is_none() {
+            // This fails only for a missing host.
+            let _ = self.drain_host(self.at_present(), host);
+        }
+    }
+
     /// Returns the fleet as it will be once all open migrations have completed or been cancelled.
     pub(crate) fn settled(&self) -> Fleet {
         let (mut fleet, at) = (self.clone(), self.at_present());

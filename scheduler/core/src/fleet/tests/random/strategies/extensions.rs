@@ -2,16 +2,18 @@
 
 use super::*;
 use berth_model::builder::CPU_LABEL;
+use berth_model::container::disk_limits::DiskLimits;
 use berth_model::volume::DEFAULT_STORE;
 use berth_model::{Extension, Record, Setting};
 
 fn extension() -> impl Strategy<Value = Extension> {
     let setting = prop_oneof![
-        6 => Just(Setting::Applied),
-        2 => Just(Setting::Privileged),
-        1 => Just(Setting::ColdBoot),
-        1 => (1..3_u64).prop_map(|cpus| Setting::BuilderCpu(MilliCpus::whole(cpus))),
-    ];
+            6 => Just(Setting::Applied),
+            2 => Just(Setting::Privileged),
+            1 => Just(Setting::ColdBoot),
+    1 => Just(Setting::DiskLimits(DiskLimits { writes: Some(500), ..Default::default() })),
+            1 => (1..3_u64).prop_map(|cpus| Setting::BuilderCpu(MilliCpus::whole(cpus))),
+        ];
     prop::collection::vec(setting, 0..3).prop_map(Extension::from)
 }
 

@@ -6,15 +6,34 @@ use berth_model::Incarnation;
 use berth_model::availability::ShutdownPolicy;
 use berth_model::migration::{MigrationCost, MigrationNumber};
 use berth_model::mobility::Manner;
+use berth_model::rolling::{HostStep, RollingOptions, RollingStep};
 
 pub fn migration_commands() -> impl Strategy<Value = CommandBody> {
     let mode = prop_oneof![3 => Just(Manner::Live), 1 => Just(Manner::Cold)];
+    let hosts = || prop::collection::btree_set(host().prop_map(host_id), 1..3);
     let policy = prop::option::of(Just(ShutdownPolicy::Migrate));
     prop_oneof![
         6 => (prop::collection::vec((vm(), host()), 1..3), mode)
             .prop_map(|(moves, mode)| migrate(&moves, mode)),
         1 => vm().prop_map(|n| CommandBody::CancelMigration { container: vm_id(n) }),
         1 => host().prop_map(|n| CommandBody::DrainHost { host: host_id(n) }),
+        1 => hosts().prop_map(|hosts| CommandBody::DrainHosts { hosts }),
+        1 => (hosts(), any::<Option<bool>>(), any::<bool>()).prop_map(|(hosts, maintenance, is_set)| {
+            let labels = [("tier".to_owned(), is_set.then(|| "gold".to_owned()))].into();
+            CommandBody::ChangeHosts { hosts, maintenance, labels }
+        }),
+        2 => (host(), 0..8_u8).prop_map(|(n, choice)| {
+            let (host, worker) = (host_id(n), "tool".to_owned());
+            let step = match choice {
+                0 | 1 => RollingStep::Start { hosts: vec![host], options: RollingOptions::DEFAULT, reopens_first: false },
+                2 | 3 => RollingStep::Host { host, step: HostStep::Drain },
+                4 => RollingStep::Host { host, step: HostStep::Offer },
+                5 => RollingStep::Host { host, step: HostStep::Claim { worker } },
+                6 => RollingStep::Change { paused: Some(false), parallel: None },
+                _ => RollingStep::Cancel,
+            };
+            CommandBody::RollMaintenance { cluster: CLUSTER, step }
+        }),
         1 => (host(), any::<bool>(), policy).prop_map(|(n, reboot, policy)| {
             CommandBody::ShutDownHost { host: host_id(n), reboot, policy }
         }),

@@ -1,0 +1,132 @@
+//! The operations on groups of hosts: drains of a rack, labels, admission control for a fault domain,
+//! and rolling maintenance with its tool. They join the random requests in a run's last round.
+
+use super::cell::Cell;
+use super::coverage::Occasion;
+use super::topology::FAST;
+use super::{Violation, nodes, properties};
+use berth_model::rolling::{HostPhase, HostStep, RollingOptions, RollingState, RollingStep};
+use berth_model::{
+    Admission, ClusterId, ClusterPolicy, CommandBody, EndpointId, HostId, Timestamp,
+};
+use std::sync::Arc;
+
+pub fn act(cell: &mut Cell) -> Result<(), Violation> {
+    let fleet = Arc::clone(&cell.fleet);
+    let Some(cluster) = cell.pick(fleet.clusters()) else { return Ok(()) };
+    let command = match cell.rng.within(0..16) {
+        0 => {
+            let hosts = properties::failure_domain(cell);
+            hosts.iter().for_each(|host| cell.record_coverage_on(Occasion::Drain, *host));
+            CommandBody::DrainHosts { hosts: hosts.into_iter().collect() }
+        }
+        1 => {
+            let value = cell.rng.permille(500).then(|| FAST.1.to_owned());
+            let hosts = properties::failure_domain(cell).into_iter().collect();
+            CommandBody::ChangeHosts {
+                hosts,
+                maintenance: None,
+                labels: [(FAST.0.to_owned(), value)].into(),
+            }
+        }
+        2 | 3 => {
+            let level = if cell.rng.permille(700) { "rack" } else { "zone" }.to_owned();
+            let policy = ClusterPolicy {
+                admission: Admission::DomainFailure { level },
+                ..cluster.policy.clone()
+            };
+            CommandBody::SetPolicy { cluster: cluster.id, policy }
+        }
+        choice => {
+            let step = match choice {
+                4..10 => {
+                    let options = RollingOptions {
+                        parallel: cell.rng.within(1..4) as u32,
+                        timeout_seconds: 60,
+                        settle_seconds: cell.rng.within(0..2) as u32,
+                        uses_failover_capacity: cell.rng.permille(500),
+                    };
+                    let hosts = fleet.hosts_of(cluster.id).map(|host| host.id).collect();
+                    RollingStep::Start { hosts, options, reopens_first: false }
+                }
+                10 => RollingStep::Cancel,
+                _ => RollingStep::Change { paused: Some(choice == 11), parallel: None },
+            };
+            CommandBody::RollMaintenance { cluster: cluster.id, step }
+        }
+    };
+    cell.apply(command).map(drop)
+}
+
+/// Runs one tick of the tool, which reboots each host that it can claim.
+pub fn run_tool(cell: &mut Cell) -> Result<(), Violation> {
+    let fleet = Arc::clone(&cell.fleet);
+    for cluster in fleet.clusters().map(|cluster| cluster.id) {
+        let Some(rolling) = fleet.rolling_maintenance(cluster) else { continue };
+        for host in rolling.active() {
+            let worker = "tool".to_owned();
+            if host.phase == HostPhase::Working {
+                if !cell.fault(150) {
+                    nodes::power_on(cell, host.id)?;
+                }
+                cell.require(
+                    EndpointId::SYSTEM,
+                    step(cluster, host.id, HostStep::Finish { worker }),
+                )?;
+            } else if host.phase == HostPhase::Drained
+                && rolling.state == RollingState::Running
+                && cell.apply(step(cluster, host.id, HostStep::Claim { worker }))?.is_ok()
+            {
+                nodes::power_off(cell, host.id);
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Applies the leader's steps.
+pub fn advance(cell: &mut Cell, steps: Vec<CommandBody>) -> Result<(), Violation> {
+    for step in steps {
+        let CommandBody::RollMaintenance { cluster, .. } = step else { continue };
+        let is_running = cell.fleet.rolling_maintenance(cluster).is_some_and(|it| !it.has_ended());
+        // An earlier step of the same plan may have completed the maintenance.
+        if let (Err(why), true) = (cell.apply(step)?, is_running) {
+            return Err(format!("agreement: apply rejects a step of a rolling maintenance: {why}"));
+        }
+    }
+    Ok(())
+}
+
+/// A claimed host is empty and in maintenance, after every command.
+pub fn check_claims(cell: &Cell) -> Result<(), Violation> {
+    let fleet = &*cell.fleet;
+    let all = fleet.clusters().filter_map(|cluster| fleet.rolling_maintenance(cluster.id));
+    let claimed = all.flat_map(|rolling| &rolling.hosts).filter(|host| host.phase.is_claimed());
+    for host in claimed.filter_map(|host| fleet.host(host.id)) {
+        cell.count("claimed hosts");
+        if !host.maintenance || fleet.placed_on(host.id).next().is_some() {
+            return Err(format!("safety: the claimed {} is in use", host.facts.name));
+        }
+    }
+    Ok(())
+}
+
+/// In a steady state, no rolling maintenance is still running.
+pub fn check_settled(cell: &Cell) -> Result<(), Violation> {
+    for cluster in cell.fleet.clusters() {
+        let Some(rolling) = cell.fleet.rolling_maintenance(cluster.id) else { continue };
+        cell.count("ends of rolling maintenance");
+        if rolling.state == RollingState::Running {
+            return Err(format!(
+                "progress: at {:?}, {} still has {rolling:?}",
+                Timestamp(cell.now),
+                cluster.name
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn step(cluster: ClusterId, host: HostId, step: HostStep) -> CommandBody {
+    CommandBody::RollMaintenance { cluster, step: RollingStep::Host { host, step } }
+}
