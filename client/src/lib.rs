@@ -18,6 +18,7 @@ mod archives;
 mod availability;
 mod backup;
 mod calls;
+mod cell_plan;
 mod clusters;
 mod containers;
 mod error;

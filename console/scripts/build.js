@@ -6,7 +6,7 @@ import { build } from "esbuild";
 import openapiTypes, { astToString } from "openapi-typescript";
 
 /** Schemas that the console uses directly. The schemas they reference are added automatically. */
-const SCHEMAS = `AdviceView AvailabilityView CallerView ClusterView ContainerVmView DatastoreView EndpointNetworkView
+const SCHEMAS = `AdviceView AvailabilityView CallerView CellPlanView ClusterView ContainerVmView DatastoreView EndpointNetworkView
   EndpointView EventPageView HostDrainView HostView ImageView IncidentView LogLineView MapHostView MigrationsView
   OverviewView PlacementReasonsView ProblemView PullProgressView ReplicasView RollingView RuleView SampleView VolumeView WhatIfView`;
 

@@ -105,6 +105,16 @@ export interface components {
             waits?: string | null;
         };
         Cause: "operator" | "balance" | "drain" | "rule" | "move-back" | "found";
+        CellBalancingView: {
+            clusters?: components["schemas"]["BalancingMode"];
+            space_threshold_percent?: number;
+            storage?: components["schemas"]["BalancingMode"];
+        };
+        CellPlanView: {
+            cell: string;
+            moves: components["schemas"]["PlannedMoveView"][];
+            revision: components["schemas"]["OpaqueRevision"];
+        };
         ClusterSummaryView: {
             allocatable: components["schemas"]["ResourcesView"];
             allocated: components["schemas"]["ResourcesView"];
@@ -118,6 +128,7 @@ export interface components {
         ClusterView: {
             capacity: components["schemas"]["ResourcesView"];
             cell: string;
+            cell_balancing: components["schemas"]["CellBalancingView"];
             charged: components["schemas"]["ResourcesView"];
             created: components["schemas"]["OpaqueRevision"];
             created_at_ms: number;
@@ -133,6 +144,7 @@ export interface components {
             name: string;
             placed: number;
             policy: components["schemas"]["PolicyView"];
+            rolling_maintenance?: components["schemas"]["RollingState"] | null;
         };
         ContainerVmRequest: {
             auto_remove?: boolean;
@@ -306,6 +318,12 @@ export interface components {
             permissions?: string | null;
             source: string;
         };
+        DiskLimitsView: {
+            read_bytes_per_second?: number | null;
+            reads_per_second?: number | null;
+            write_bytes_per_second?: number | null;
+            writes_per_second?: number | null;
+        };
         DiskPlaceView: {
             datastore: string;
             name: string;
@@ -366,6 +384,7 @@ export interface components {
             default_disk_bytes: number;
             default_memory_bytes: number;
             deleting?: boolean;
+            disk_limits: components["schemas"]["DiskLimitsView"];
             endpoint: string;
             id: string;
             image_bytes: number;
@@ -452,6 +471,7 @@ export interface components {
             shutdown?: components["schemas"]["ShutdownPolicy"] | null;
             since_ms?: number | null;
         };
+        HostPhase: "pending" | "draining" | "working" | "done" | "skipped" | "failed" | "drained" | "returning";
         HostRefusalView: {
             filter: string;
             host: string;
@@ -687,6 +707,20 @@ export interface components {
         PlacementReasonsView: {
             reasons: string[];
         };
+        PlannedMoveKind: "cluster" | "host" | "delta-disk" | "volume";
+        PlannedMoveView: {
+            bytes: number;
+            from: string;
+            kind: components["schemas"]["PlannedMoveKind"];
+            load_after_millionths: number;
+            load_before_millionths: number;
+            migrations?: number[];
+            name: string;
+            reason: string;
+            refused?: string | null;
+            started?: boolean;
+            to: string;
+        };
         PolicyView: {
             admission: components["schemas"]["AdmissionView"];
             cpu_model: string;
@@ -694,6 +728,7 @@ export interface components {
             cpu_reserve_permille: number;
             disk_overcommit_permille: number;
             disk_reserve_permille: number;
+            failure_domain?: string | null;
             memory_overcommit_permille: number;
             memory_reserve_permille: number;
             preemption: boolean;
@@ -771,6 +806,27 @@ export interface components {
         RestartRequest: {
             max_retries?: number | null;
             policy: components["schemas"]["RestartKind"];
+        };
+        RollingHostView: {
+            host: string;
+            phase: components["schemas"]["HostPhase"];
+            reason?: string | null;
+            since_ms: number;
+            worker?: string | null;
+        };
+        RollingState: "running" | "done" | "cancelled" | "paused" | "stopped";
+        RollingView: {
+            cell: string;
+            cluster: string;
+            hosts: components["schemas"]["RollingHostView"][];
+            parallel: number;
+            reason?: string | null;
+            revision: components["schemas"]["OpaqueRevision"];
+            settle_seconds: number;
+            started_at_ms: number;
+            state: components["schemas"]["RollingState"];
+            timeout_seconds: number;
+            use_failover_capacity: boolean;
         };
         RuleKindView: {
             kind: "together";

@@ -17,6 +17,7 @@ export const PAGES = {
   "datastores/store-0-0": "host-0",
   "endpoints/bench": "vm-0",
   events: "vm-",
+  balance: "Planned moves",
 };
 
 export async function startFleet(hosts, vms, clusters) {

@@ -3,6 +3,7 @@
 //! The encoding of a record is positional, so a new field changes its format. A [`Setting`] is
 //! tagged, so a new one needs neither a new command nor a new snapshot version.
 
+use crate::cell_balancing::CellBalancing;
 use crate::container::disk_limits::DiskLimits;
 use crate::feature_level::FeatureLevel;
 use crate::ids::{ClusterId, ContainerId, EndpointId, NetworkId, RuleId};
@@ -85,6 +86,7 @@ settings! {
     RollingMaintenance(Arc<RollingMaintenance>): HOST_GROUPS for [Record::Cluster(_)];
     /// The highest disk limits of the endpoint's new container VMs.
     DiskLimits(DiskLimits): HOST_GROUPS for [Record::Endpoint(_)];
+    CellBalancing(CellBalancing): HOST_GROUPS for [Record::Cluster(_)];
 }
 
 impl Setting {
@@ -165,6 +167,10 @@ impl Extension {
 
     pub fn applied(&self) -> bool {
         self.get(SettingKind::Applied).is_some()
+    }
+
+    pub fn cell_balancing(&self) -> CellBalancing {
+        value!(self, CellBalancing).copied().unwrap_or(CellBalancing::DEFAULT)
     }
 
     pub fn disk_limits(&self) -> DiskLimits {

@@ -97,7 +97,8 @@ impl FeatureLevel {
     /// device entry of privileged containers. Raft snapshots use format version 8.
     pub const EXTENSIONS: FeatureLevel = FeatureLevel(11);
     /// From this level, one command drains or changes several hosts, operators can label hosts,
-    /// admission control can tolerate the loss of a fault domain, and clusters have rolling maintenance.
+    /// admission control can tolerate the loss of a fault domain, clusters have rolling maintenance,
+    /// endpoints have disk limits, delta disks move between datastores, and balancing crosses clusters.
     pub const HOST_GROUPS: FeatureLevel = FeatureLevel(12);
     /// The highest level that this build supports. It rises with each change that adds or alters a
     /// command, so a release may raise it by more than one.

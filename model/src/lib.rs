@@ -9,6 +9,7 @@ pub mod assignment;
 pub mod auth;
 pub mod availability;
 pub mod builder;
+pub mod cell_balancing;
 pub mod change;
 pub mod cluster;
 pub mod command;

@@ -53,6 +53,9 @@ pub fn is_rhel_upgrade(source: &str, target: &str) -> bool {
 /// cannot reach.
 pub const MIRRORS_LABEL: &str = "berth.mirrors";
 
+/// Label of hosts whose nodes can receive a VM that leaves a datastore which they reach.
+pub const MOVES_DISKS_LABEL: &str = "berth.moves-disks";
+
 /// Identifies a migration uniquely, even across restores and recoveries of the cell's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct MigrationNumber {

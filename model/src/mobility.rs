@@ -3,7 +3,7 @@
 //! The orders for the two nodes of a live migration are in [`crate::migration`].
 
 use crate::availability::ShutdownPolicy;
-use crate::ids::{ClusterId, ContainerId, EndpointId, Epoch, HostId};
+use crate::ids::{ClusterId, ContainerId, DatastoreId, EndpointId, Epoch, HostId};
 use crate::migration::{Copies, MigrationCost, MigrationNumber, MigrationOrder, Progress};
 use crate::placement::explanation::{Explanation, PlacementRefusal};
 use crate::units::{Bytes, Timestamp};
@@ -27,6 +27,15 @@ pub enum Manner {
     Live,
     /// The container VM is stopped, and started on the target.
     Cold,
+}
+
+/// A request that a live migration takes a container VM's disks to one datastore.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiskMove {
+    pub container: ContainerId,
+    pub to: DatastoreId,
+    /// Whether the disk volumes move along with the delta disk.
+    pub with_volumes: bool,
 }
 
 /// Why a migration was started.
@@ -191,6 +200,8 @@ pub enum MigrationBlocker {
         "its endpoint may not use cluster {cluster}; add it with `berth endpoint set --cluster`"
     )]
     ClusterNotAllowed { cluster: String },
+    #[error("{why}")]
+    DiskCannotMove { why: String },
 }
 
 impl MigrationBlocker {
@@ -218,6 +229,7 @@ impl MigrationBlocker {
             | MigrationBlocker::Refused { .. }
             | MigrationBlocker::LeavesBehind { .. }
             | MigrationBlocker::Nowhere(_)
+            | MigrationBlocker::DiskCannotMove { .. }
             | MigrationBlocker::Disarmed => false,
         }
     }

@@ -18,7 +18,7 @@ use berth_model::cluster::host::{Accelerator, HostFacts, NumaNode, NumaNodes, Su
 use berth_model::container::device::DEVICES_LABEL;
 use berth_model::container::disk_limits::DISK_LIMITS_LABEL;
 use berth_model::files::{FILES_LABEL, OFFLINE_COPIES_LABEL};
-use berth_model::migration::{MIGRATES_LABEL, MIRRORS_LABEL};
+use berth_model::migration::{MIGRATES_LABEL, MIRRORS_LABEL, MOVES_DISKS_LABEL};
 use berth_model::monitoring::METRICS_LABEL;
 use berth_model::network::{
     ADDRESS_RANGES_LABEL, ADDRESSES_LABEL, NETWORKS_LABEL, OWN_PORTS_LABEL, SWITCH_LABEL,
@@ -149,6 +149,7 @@ impl FactsCollector {
         labels.insert(MIGRATES_LABEL.to_owned(), self.static_facts.compatibility.clone());
         if self.static_facts.accelerator != Accelerator::Simulated {
             labels.insert(MIRRORS_LABEL.to_owned(), KNOWN.to_owned());
+            labels.insert(MOVES_DISKS_LABEL.to_owned(), KNOWN.to_owned());
         }
         self.static_facts.guard.add_labels(&mut labels);
         self.switch = self.static_facts.networks.switch_info().or(self.switch.take());

@@ -1,8 +1,8 @@
 //! Benchmarks and simulators that run the production code of the control plane.
 //!
 //! - In memory: `plan` (the whole planning process), `rules` (the cost and correctness of rules),
-//!   `failover` (admission control), `drs` (balancing), `pack` (packing) and `maintenance`
-//!   (a rolling reboot).
+//!   `failover` (admission control), `drs` (balancing), `pack` (packing), `maintenance`
+//!   (a rolling reboot) and `cell_balance` (balancing of clusters and datastores).
 //! - With replicas in separate processes, fsync, mutual TLS and simulated nodes: `place`, which
 //!   also compares a cell of many tenants with a cell of one.
 //! - On a running cell: `storage` and `network`.
@@ -19,6 +19,7 @@
 //! Does not: print; the binary does.
 
 mod cell;
+pub mod cell_balance;
 mod checks;
 mod clock;
 mod compat;

@@ -67,8 +67,21 @@ fn compare(report: &mut BenchReport, options: Options) -> Result<(), EngineError
 fn filled(Options { hosts, vms, seed }: Options) -> Result<(Fleet, ClusterId), EngineError> {
     let synthetic = SyntheticCell::new(hosts, vms, FILL, seed).with_clusters(1).equipped();
     let policy = cell::policy(Strategy::Spread);
-    let mut commits =
-        Commits::founded(Cell::of(synthetic.hosts().map(|(_, facts)| facts), policy.clone()))?;
+    let cell = Cell::of(synthetic.hosts().map(|(_, facts)| facts), policy.clone());
+    let mut commits = Commits::founded(cell)?;
+    start_vms(&mut commits, &synthetic, vms)?;
+    let cluster = commits.fleet().clusters().next().expect("the cell has a cluster").id;
+    let policy =
+        ClusterPolicy { admission: Admission::DomainFailure { level: RACK.to_owned() }, ..policy };
+    commits.apply(CommandBody::SetPolicy { cluster, policy })?;
+    Ok((commits.fleet().clone(), cluster))
+}
+
+pub(crate) fn start_vms(
+    commits: &mut Commits,
+    synthetic: &SyntheticCell,
+    vms: u32,
+) -> Result<(), EngineError> {
     for image in synthetic.images() {
         commits.apply(CommandBody::RecordImage(Box::new(image)))?;
     }
@@ -76,16 +89,11 @@ fn filled(Options { hosts, vms, seed }: Options) -> Result<(Fleet, ClusterId), E
     for number in 0..vms {
         commits.apply(CommandBody::CreateContainer(Box::new(synthetic.container(number))))?;
     }
-    settle(&mut commits, &mut planner)?;
+    settle(commits, &mut planner)?;
     for number in 0..vms {
         commits.apply(CommandBody::StartContainer { id: synthetic.container_id(number) })?;
     }
-    settle(&mut commits, &mut planner)?;
-    let cluster = commits.fleet().clusters().next().expect("the cell has a cluster").id;
-    let policy =
-        ClusterPolicy { admission: Admission::DomainFailure { level: RACK.to_owned() }, ..policy };
-    commits.apply(CommandBody::SetPolicy { cluster, policy })?;
-    Ok((commits.fleet().clone(), cluster))
+    settle(commits, &mut planner).map(drop)
 }
 
 /// Reboots every host, and returns the simulated hours that this took.

@@ -12,7 +12,7 @@ use berth_model::command::{NewContainer, NewImage};
 use berth_model::container::device::DEVICES_LABEL;
 use berth_model::container::{ContainerSpec, NetworkMode};
 use berth_model::image::ImageConfig;
-use berth_model::migration::{MIGRATES_LABEL, MIRRORS_LABEL};
+use berth_model::migration::{MIGRATES_LABEL, MIRRORS_LABEL, MOVES_DISKS_LABEL};
 use berth_model::network::{ADDRESS_RANGES_LABEL, ADDRESSES_LABEL, NETWORKS_LABEL, SWITCH_LABEL};
 use berth_model::volume::{KNOWN, VOLUMES_LABEL};
 use berth_model::{
@@ -212,6 +212,7 @@ fn equipment(number: u32) -> Vec<(String, String)> {
         FENCES_LABEL,
         MIGRATES_LABEL,
         MIRRORS_LABEL,
+        MOVES_DISKS_LABEL,
         NETWORKS_LABEL,
         VOLUMES_LABEL,
     ];

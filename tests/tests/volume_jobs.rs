@@ -148,6 +148,53 @@ fn database_under_load_is_backed_up_and_restored() {
     docker.ok(&["rm", "-f", "db"]);
     run_database(&docker, "db", "late");
     assert_eq!(query(&docker, "db", "select count(*) from kept"), "100000");
+    check_retired_datastore(&cell, &docker);
+}
+
+/// Needs the running database `db` on the volume `late`.
+fn check_retired_datastore(cell: &Cell, docker: &Docker) {
+    claim("a database under load moves to a named datastore, and is drained off it again");
+    database::put_under_load(docker, "db");
+    database::await_transactions(docker, "db", transactions(docker, "db") + 20);
+    let (mut committed, log) = (transactions(docker, "db"), docker.run(&["logs", "db"]).stderr);
+    for host in ["h1", "h2"] {
+        command_line::ok(cell, 1, &["maintenance", host, "--off"]);
+    }
+    let delta = || docker.ok(&["inspect", "-f", "{{.Berth.Datastore}}", "db"]);
+    let local = if host_of(cell, "db") == "h1" { "h2-local" } else { "h1-local" };
+    command_line::ok(cell, 1, &["migrate", "db", "--datastore", local]);
+    assert_eq!(
+        [delta(), volume(cell, "late")["datastore"].as_str().expect("a name").to_owned()],
+        [local; 2]
+    );
+    await_job(cell, "late");
+    database::await_transactions(docker, "db", committed + 20);
+    command_line::ok(cell, 1, &["datastore", "drain", local, "--to", "shared"]);
+    assert_eq!(delta(), "shared");
+
+    claim("the drained datastore's disks can be destroyed, and no commit is lost");
+    let description = cell.description();
+    let all = description["datastores"].as_array().expect("a list");
+    let path = all.iter().find(|it| it["name"] == local).and_then(|it| it["path"].as_str());
+    let path = PathBuf::from(path.expect("a path"));
+    wait::until(Duration::from_secs(60), "the old disks are deleted", || {
+        let left = ["containers", "volumes"].map(|kind| files_below(&path.join(kind))).concat();
+        let disks: Vec<_> =
+            left.iter().filter(|it| it.extension().is_some_and(|it| it == "qcow2")).collect();
+        if disks.is_empty() { Ok(()) } else { Err(format!("{disks:?}")) }
+    });
+    for file in files_below(&path.join("images")) {
+        std::fs::write(file, "").expect("the file is truncated");
+    }
+    database::await_transactions(docker, "db", transactions(docker, "db") + 20);
+    database::check_files(docker, "db");
+    committed = transactions(docker, "db");
+    cell.kill_hypervisors();
+    docker.ok(&["wait", "db"]);
+    docker.ok(&["start", "db"]);
+    assert!(transactions(docker, "db") >= committed);
+    database::check_transactions(docker, "db");
+    assert!(docker.run(&["logs", "db"]).stderr.starts_with(&log), "the log has moved too");
 }
 
 #[test]

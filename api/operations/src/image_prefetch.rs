@@ -81,9 +81,13 @@ impl ImagePrefetcher<'_> {
     }
 
     async fn prefetch(&self, fleet: &Fleet, image: &Image, to: DatastoreId) {
-        if !is_missing(fleet, image, to) {
-            return;
+        if is_missing(fleet, image, to) {
+            self.copy_to(fleet, image, to).await;
         }
+    }
+
+    /// Copies the image to a datastore, even if its hosts can read it elsewhere. Logs a failure.
+    pub async fn copy_to(&self, fleet: &Fleet, image: &Image, to: DatastoreId) {
         if let Err(error) = self.copy(fleet, image, to).await {
             let image = image.id.short();
             tracing::warn!(%error, image, datastore = %to, "cannot prefetch the image to the \

@@ -35,7 +35,7 @@ const NEW: Parameter = Parameter::path("cluster", bounds::NAME, "Name or id of a
 
 pub type PutBody = Put<ClusterBody, ClusterView>;
 
-const ONE: ResponseSpec = ResponseSpec {
+pub const ONE: ResponseSpec = ResponseSpec {
     status: 200,
     summary: "The cluster.",
     content: &[Content::Json(schema_of::<ClusterView>)],

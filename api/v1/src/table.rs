@@ -58,6 +58,7 @@ const OPERATIONS: &[&[Operation]] = &[
     migrations::rolling::OPERATIONS,
     migrations::stranded::OPERATIONS,
     migrations::balance::OPERATIONS,
+    migrations::cell_plan::OPERATIONS,
     volumes::OPERATIONS,
     volumes::lifecycle::OPERATIONS,
     volumes::jobs::OPERATIONS,

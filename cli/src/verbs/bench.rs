@@ -11,7 +11,8 @@ use super::output;
 use anyhow::{Context, Result, ensure};
 use berth_model::{Permille, Resources};
 use berth_simulate::{
-    BenchReport, drs, failover, host_size, maintenance, pack, place, plan, rules, storage, trace,
+    BenchReport, cell_balance, drs, failover, host_size, maintenance, pack, place, plan, rules,
+    storage, trace,
 };
 use clap::{Subcommand, ValueEnum, value_parser};
 use std::path::PathBuf;
@@ -33,6 +34,11 @@ pub enum Case {
     },
     /// Measure one balancing plan for a skewed cluster.
     Drs {
+        #[command(flatten)]
+        size: Size,
+    },
+    /// Balance a new cluster and a full datastore in simulated time, and time the plan for the cell.
+    Balance {
         #[command(flatten)]
         size: Size,
     },
@@ -300,6 +306,11 @@ pub async fn run(case: Case) -> Result<()> {
             let (hosts, vms) = (size.hosts.unwrap_or(100), size.vms.unwrap_or(2126));
             let Run { seed, json } = size.run;
             show(&drs::run(drs::Options { hosts, vms, seed }), json)
+        }
+        Case::Balance { size } => {
+            let (hosts, Run { seed, json }) = (size.hosts.unwrap_or(1000).max(20), size.run);
+            let vms = size.vms.unwrap_or(hosts.saturating_mul(10));
+            show(&cell_balance::run(maintenance::Options { hosts, vms, seed }), json)
         }
         Case::Maintenance { size } => {
             let (hosts, Run { seed, json }) = (size.hosts.unwrap_or(1000), size.run);

@@ -1,22 +1,26 @@
-//! `berth datastore drain`: moves the volumes off a datastore and reports everything that remains.
+//! `berth datastore drain`: moves the contents off a datastore and reports everything that remains.
 
 use super::connection::Connection;
+use super::mobility::await_end;
 use super::output::{self, Format};
 use super::rejection::with_host_reasons;
 use super::volume::jobs;
 use anyhow::{Context, Result, bail};
+use berth_cli_base::progress;
 use berth_client::view::{DrainRequest, DrainView, DrainedVolumeView};
 use berth_client::{Client, WriteOptions};
 
-/// Move all volumes off a datastore and stop new placements on it.
+/// Stop new placements on a datastore, and move its contents elsewhere.
+///
+/// Moves volumes, images, and the delta disks of running container VMs.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
     berth datastore drain old-nfs --to shared")]
 pub struct Arguments {
     /// Name or ID of the datastore.
     datastore: String,
-    /// Name or ID of the target datastore [default: for each volume, the datastore with the most
-    /// free space that has the same class and is reachable from all the volume's hosts].
+    /// Name or ID of the target datastore [default: for each disk, the datastore with the most
+    /// free space that has the same class and is reachable from all the disk's hosts].
     #[arg(long, value_name = "DATASTORE")]
     to: Option<String>,
     #[command(flatten)]
@@ -26,20 +30,16 @@ pub struct Arguments {
 pub async fn run(arguments: Arguments) -> Result<()> {
     let Arguments { datastore, to, connection } = arguments;
     let (client, format) = (connection.client()?, connection.output);
-    let response =
-        client.drain_datastore(&datastore, &DrainRequest { to }, &WriteOptions::NONE).await;
-    let initial =
-        with_host_reasons(response).with_context(|| format!("`{datastore}` was not drained"))?;
-    tokio::select! {
-        () = wait_for_moves(&client, &initial.volumes, format) => {}
+    let remaining = tokio::select! {
+        remaining = drain(&client, &datastore, to, format) => remaining?,
         interrupted = tokio::signal::ctrl_c() => {
             interrupted.context("cannot listen for signals")?;
-            bail!("interrupted; the moves continue, and `berth volume cancel` cancels one");
+            bail!(
+                "interrupted; the started moves continue, and `berth volume cancel` or \
+                 `berth migrate --cancel` cancels one"
+            );
         }
-    }
-    let remaining = with_host_reasons(client.datastore_drain(&datastore).await)
-        .with_context(|| format!("cannot list the remaining contents of `{datastore}`"))?;
-    let remaining = with_reasons(remaining, &initial.volumes);
+    };
     let is_empty = remaining == DrainView::default();
     match format {
         Format::Json | Format::Yaml => output::structured(format, &remaining)?,
@@ -50,6 +50,34 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         bail!("{datastore} is not empty; resolve the reasons above and drain it again");
     }
     Ok(())
+}
+
+/// Starts moves and waits for them, for as long as that leaves fewer disks. One request cannot start
+/// all: migrations have limits, and a container VM cannot migrate while its volume moves.
+async fn drain(
+    client: &Client,
+    datastore: &str,
+    to: Option<String>,
+    format: Format,
+) -> Result<DrainView> {
+    let request = DrainRequest { to };
+    let disks = |view: &DrainView| view.volumes.len() + view.container_vms.len();
+    loop {
+        let response = client.drain_datastore(datastore, &request, &WriteOptions::NONE).await;
+        let initial = with_host_reasons(response)
+            .with_context(|| format!("`{datastore}` was not drained"))?;
+        wait_for_moves(client, &initial.volumes, format).await;
+        for disk in &initial.delta_disks {
+            let Some(number) = disk.migration else { continue };
+            progress::line(&format!("{}: migrating", disk.container_vm));
+            await_end(client, number).await?;
+        }
+        let remaining = with_host_reasons(client.datastore_drain(datastore).await)
+            .with_context(|| format!("cannot list the remaining contents of `{datastore}`"))?;
+        if disks(&remaining) == 0 || disks(&remaining) >= disks(&initial) {
+            return Ok(with_reasons(remaining, &initial));
+        }
+    }
 }
 
 /// Waits in turn for each volume that is being moved.
@@ -67,12 +95,17 @@ async fn wait_for_moves(client: &Client, volumes: &[DrainedVolumeView], format: 
     }
 }
 
-/// Copies the reasons why volumes cannot be moved from the response that started the drain
+/// Copies the reasons why disks cannot be moved from the response that started the drain
 /// (`initial`) into the final drain status. The API reports these reasons only in that first
 /// response.
-fn with_reasons(mut remaining: DrainView, initial: &[DrainedVolumeView]) -> DrainView {
+fn with_reasons(mut remaining: DrainView, initial: &DrainView) -> DrainView {
+    for disk in &mut remaining.delta_disks {
+        let before =
+            initial.delta_disks.iter().find(|before| before.container_vm == disk.container_vm);
+        disk.stays = before.and_then(|before| before.stays.clone()).or(disk.stays.take());
+    }
     for volume in remaining.volumes.iter_mut().filter(|volume| volume.to.is_none()) {
-        let before = initial.iter().find(|before| before.volume == volume.volume);
+        let before = initial.volumes.iter().find(|before| before.volume == volume.volume);
         let refused = before.and_then(|before| before.stays.clone());
         volume.stays = refused.or(volume.stays.take());
     }
@@ -91,7 +124,14 @@ fn rows(remaining: &DrainView) -> Vec<Vec<String>> {
         row("volume", &volume.volume, &why)
     });
     let vms = remaining.container_vms.iter();
-    let vms = vms.map(|name| row("container VM", name, "a drain does not move its delta disk"));
+    let vms = vms.map(|name| {
+        let disk = remaining.delta_disks.iter().find(|disk| disk.container_vm == *name);
+        row(
+            "container VM",
+            name,
+            disk.and_then(|disk| disk.stays.as_deref()).unwrap_or("its delta disk has not moved"),
+        )
+    });
     let images =
         remaining.images.iter().map(|name| row("image", name, "no other datastore has it"));
     let unknown = remaining.unknown.iter();
@@ -110,7 +150,8 @@ mod tests {
 
     #[test]
     fn objects_left_after_datastore_drain_are_listed_with_reasons() {
-        let initial = [volume("a", Some("ssd-2"), None), volume("b", None, Some("it is busy"))];
+        let volumes = vec![volume("a", Some("ssd-2"), None), volume("b", None, Some("it is busy"))];
+        let initial = DrainView { volumes, ..DrainView::default() };
         let remaining = DrainView {
             volumes: vec![
                 volume("a", None, Some("the disk is full")),
@@ -118,6 +159,7 @@ mod tests {
                 volume("c", None, None),
             ],
             container_vms: vec!["default/db".to_owned()],
+            delta_disks: Vec::new(),
             images: vec!["busybox:latest".to_owned()],
             unknown: vec!["volumes/main/volume-1".to_owned()],
         };

@@ -5,6 +5,7 @@ import { Card, Page } from "../ui/basics";
 import { Events } from "../ui/events";
 import * as lists from "../ui/lists";
 import { Choice, useNameFilter } from "../ui/paged";
+import { CellPlan } from "./cell-plan";
 import { Cluster } from "./cluster";
 import { ContainerVm } from "./container-vm";
 import { Endpoint } from "./endpoint";
@@ -61,5 +62,6 @@ export const SECTIONS: Section[] = [
   { path: "rules", title: "Rules", key: "r", forTenants: true, All: Rules },
   { path: "incidents", title: "Incidents", key: "i", All: listPage(lists.Incidents, false, "state", ["open", "closed"]), One: Incident },
   { path: "migrations", title: "Migrations", key: "m", All: listPage(lists.Migrations, false, "state", ["open", "ended"]) },
+  { path: "balance", title: "Balance", key: "b", All: CellPlan },
   { path: "events", title: "Events", key: "e", forTenants: true, All: AllEvents },
 ];

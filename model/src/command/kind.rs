@@ -102,6 +102,7 @@ impl CommandBody {
             CommandBody::DrainHosts { .. } => "drain_hosts",
             CommandBody::ChangeHosts { .. } => "change_hosts",
             CommandBody::RollMaintenance { .. } => "roll_maintenance",
+            CommandBody::MigrateDisks { .. } => "migrate_disks",
         }
     }
 
@@ -147,6 +148,7 @@ impl CommandBody {
             | CommandBody::SetEndpointLabels { .. }
             | CommandBody::ChangeSettings { .. }
             | CommandBody::CreateExtendedContainer { .. }
+            | CommandBody::MigrateDisks { .. }
             | CommandBody::SetUpContainer { .. } => true,
             CommandBody::ChangeHosts { maintenance, .. } => maintenance.is_none(),
             CommandBody::RollMaintenance { step, .. } => matches!(step, RollingStep::Start { .. }),
@@ -212,6 +214,7 @@ impl CommandBody {
             CommandBody::DrainHosts { .. }
                 | CommandBody::ChangeHosts { .. }
                 | CommandBody::RollMaintenance { .. }
+                | CommandBody::MigrateDisks { .. }
         ) {
             return FeatureLevel::HOST_GROUPS;
         }

@@ -544,6 +544,12 @@ pub enum CommandBody {
         cluster: ClusterId,
         step: RollingStep,
     },
+    /// Like `Migrate`, and also moves the disks of one of the container VMs.
+    MigrateDisks {
+        moves: Vec<Move>,
+        reason: MigrationReason,
+        disks: crate::mobility::DiskMove,
+    },
 }
 
 impl CommandBody {

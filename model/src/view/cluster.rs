@@ -26,6 +26,8 @@ pub struct ClusterView {
     /// The state of the cluster's current or last rolling maintenance.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rolling_maintenance: Option<RollingState>,
+    #[serde(default)]
+    pub cell_balancing: super::CellBalancingView,
 }
 
 /// The body of `POST /v1/clusters`.

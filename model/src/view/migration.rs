@@ -210,6 +210,10 @@ pub struct MigrationOptions {
     /// Stop the container VM and start it on the target, instead of migrating it live.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub cold: bool,
+    /// Name or id of a datastore to which the migration moves the delta disk and the disk volumes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
+    pub datastore: Option<String>,
 }
 
 /// The drains of several hosts.

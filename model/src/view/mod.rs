@@ -12,6 +12,7 @@ mod availability;
 pub mod bounds;
 mod capacity;
 mod cell;
+mod cell_plan;
 mod cluster;
 mod container_network;
 mod container_options;
@@ -50,6 +51,7 @@ pub use audit::{AuditEntry, AuditView};
 pub use availability::{AvailabilityPatch, AvailabilityPolicyView, AvailabilityView};
 pub use capacity::{AfterLossView, CapacityRequest, CapacityView, ClusterCapacityView};
 pub use cell::{CellView, ReadinessView, ReplicaView, RollCallView};
+pub use cell_plan::{CellBalancingView, CellPlanView, PlannedMoveKind, PlannedMoveView};
 pub use cluster::{
     ClusterChoiceView, ClusterDrainRequest, ClusterDrainView, ClusterFitView, ClusterRequest,
     ClusterView, FailoverRequest,
@@ -130,8 +132,8 @@ pub use volume::{
     NewVolumeRequest, VolumeAdoption, VolumeChange, VolumeStoreRequest, VolumeStoreView, VolumeView,
 };
 pub use volume_job::{
-    BackupView, DrainRequest, DrainView, DrainedVolumeView, JobStateView, VolumeJobRequest,
-    VolumeJobView, VolumeScheduleRequest, VolumeScheduleView, VolumeSnapshotView,
+    BackupView, DrainRequest, DrainView, DrainedDeltaView, DrainedVolumeView, JobStateView,
+    VolumeJobRequest, VolumeJobView, VolumeScheduleRequest, VolumeScheduleView, VolumeSnapshotView,
 };
 pub use what_if::{MoveView, WhatIfOptions, WhatIfRequest, WhatIfView};
 

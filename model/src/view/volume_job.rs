@@ -142,7 +142,7 @@ pub struct VolumeScheduleRequest {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct DrainRequest {
-    /// Name or id of the target datastore for all volumes. If absent, one is chosen per volume.
+    /// Name or id of the target datastore for all disks. If absent, one is chosen per disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
     pub to: Option<String>,
@@ -154,10 +154,25 @@ pub struct DrainView {
     pub volumes: Vec<DrainedVolumeView>,
     /// Container VMs whose delta disk is on the datastore, as `endpoint/name`.
     pub container_vms: Vec<String>,
+    /// The state of each of these delta disks.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub delta_disks: Vec<DrainedDeltaView>,
     /// Images that are on no other datastore.
     pub images: Vec<String>,
     /// Folders of volumes that are unknown to the cell. `POST /v1/volumes` can adopt those volumes.
     pub unknown: Vec<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct DrainedDeltaView {
+    /// The container VM, as `endpoint/name`.
+    pub container_vm: String,
+    /// The number of the migration that is moving the disk.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub migration: Option<u64>,
+    /// Why the disk is not moving.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stays: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

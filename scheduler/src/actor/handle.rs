@@ -402,6 +402,18 @@ impl Scheduler {
         .await
     }
 
+    /// Like [`Self::advice`], but plans for the whole cell in `fleet`.
+    pub async fn cell_plan(
+        &self,
+        fleet: Arc<Fleet>,
+    ) -> Result<Vec<mobility::PlannedMove>, ReadError> {
+        let (usage, now) = (self.shared.usage.borrow().clone(), clock::wall().max(fleet.time()));
+        compute_until_dropped(move |is_cancelled| {
+            mobility::plan_cell(&fleet, &usage, now, is_cancelled)
+        })
+        .await
+    }
+
     /// Lists the workloads that remain on `host` in `fleet`, and why each has not moved. Runs on a
     /// blocking thread.
     pub async fn drain_status(

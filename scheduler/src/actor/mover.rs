@@ -1,7 +1,6 @@
 //! The migration loop. While this replica is the leader, it records the nodes' usage, calls
-//! `mobility` twice per second and proposes the resulting moves, and the steps of rolling
-//! maintenance. It has its own thread because
-//! planning is CPU-bound.
+//! `mobility` twice per second and proposes the resulting moves, the steps of rolling maintenance and
+//! the moves of disks. It has its own thread because planning is CPU-bound.
 
 use super::AbortOnPanic;
 use super::clock::Ticker;
@@ -9,7 +8,7 @@ use super::machine::{Leadership, PublishedState};
 use super::proposer::{AppliedProposal, Proposer};
 use berth_metrics::scheduler::MigrationMetrics;
 use berth_model::command::{CommandBody, Principal};
-use berth_model::mobility::{Manner, Migration, MigrationOutcome};
+use berth_model::mobility::{Cause, Manner, Migration, MigrationOutcome};
 use berth_model::{ContainerId, HostId, Resources, Timestamp};
 use berth_raft::ReplicaId;
 use berth_scheduler_core::fleet::Fleet;
@@ -108,6 +107,7 @@ impl MoverLoop {
         if term.ticks.is_multiple_of(USAGE_EXPIRY_TICKS) {
             term.usage.forget_old(now);
         }
+        term.usage.note_datastores(fleet, now);
         self.usage_sender.send_replace(term.usage.clone());
         fleet
             .migrations_ended_after(term.counted)
@@ -123,6 +123,20 @@ impl MoverLoop {
         let fleet = Arc::clone(&self.published.fleet.borrow());
         join_all(term.mover.plan_rolling(&fleet, now).into_iter().map(|step| self.roll(step)))
             .await;
+        let fleet = Arc::clone(&self.published.fleet.borrow());
+        for command in term.mover.plan_storage(&fleet, &term.usage, now) {
+            self.move_disk(command).await;
+        }
+    }
+
+    async fn move_disk(&self, command: CommandBody) {
+        tracing::info!(?command, "storage balancing");
+        let outcome = self.proposer.propose(Principal::Scheduler(self.id), command).await;
+        self.metrics.proposed(Cause::Balance.name(), outcome.is_ok());
+        match outcome {
+            Ok(AppliedProposal { index, .. }) => self.await_published(index).await,
+            Err(error) => tracing::warn!(%error, "cannot start the move of a disk; replanning"),
+        }
     }
 
     /// Proposes a step of a rolling maintenance. A rejected step is planned again if it is still due.

@@ -45,6 +45,11 @@ pub const ACTIONS: &[Action] = &[
         ]);
         cli(it, &CLUSTERS, &format!("cluster rolling {verb} {{}}"))
     }),
+    action("cell balancing", 2, |it| {
+        let mode = it.pick(&["off", "advise", "automatic"]);
+        cli(it, &CLUSTERS, &format!("cluster balancing {{}} --clusters {mode} --storage {mode}"))
+    }),
+    action("cell plan", 1, |it| cli(it, &["table", "json"], "balance -o {}")),
     action("rolling work", 6, |it| {
         let (host, action) = (
             it.pick(&HOSTS),

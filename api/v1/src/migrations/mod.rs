@@ -5,6 +5,7 @@
 //! it applies the command.
 
 pub mod balance;
+pub mod cell_plan;
 pub mod cluster_drain;
 pub mod drain;
 pub mod rolling;
@@ -25,7 +26,7 @@ use berth_api_operations::access::RequiredAccess;
 use berth_api_operations::outcome;
 use berth_model::change::Change;
 use berth_model::command::CommandBody;
-use berth_model::mobility::{Cause, Migration, MigrationReason};
+use berth_model::mobility::{Cause, DiskMove, Migration, MigrationReason};
 use berth_model::view::{ListView, MigrationOptions, MigrationView, MigrationsView, bounds};
 use berth_model::{Access, ContainerId, EndpointId};
 use berth_scheduler::{Accepted, Fleet};
@@ -185,7 +186,7 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
 async fn migrate(call: Call) -> Result<HttpResponse, Problem> {
     const STEP: &str = "migrate";
     let write = WriteRequest::read(&call);
-    let MigrationOptions { to, to_cluster, cold, .. } = call.body_or_default()?;
+    let MigrationOptions { to, to_cluster, cold, datastore, .. } = call.body_or_default()?;
     let fleet = reading(&call).await?.fleet;
     let vm = lookup::container_vm(&call.caller, &fleet, call.path("container"))?;
     let id = vm.id;
@@ -197,16 +198,30 @@ async fn migrate(call: Call) -> Result<HttpResponse, Problem> {
     }
     let host = to.map(|name| lookup::host(&fleet, &name)).transpose()?;
     let cluster = to_cluster.map(|name| lookup::cluster(&fleet, &name)).transpose()?;
-    let moves = match (host, cluster) {
-        (Some(host), Some(cluster)) if host.cluster != cluster.id => {
+    let to = datastore.map(|name| lookup::datastore(&fleet, &name)).transpose()?;
+    let disks = to.map(|to| DiskMove { container: id, to: to.id, with_volumes: true });
+    if cold && disks.is_some() {
+        let detail = "datastore: only a live migration moves disks; leave `cold` out";
+        return Err(Problem::new(ProblemKind::Contradiction, detail).at("datastore"));
+    }
+    let moves = match (host, cluster, disks) {
+        (Some(host), Some(cluster), _) if host.cluster != cluster.id => {
             let detail = format!("to: host {} is not in cluster {}", host.facts.name, cluster.name);
             return Err(Problem::new(ProblemKind::Contradiction, detail).at("to"));
         }
-        (None, Some(cluster)) => mobility::moves_to_cluster(&fleet, id, cluster.id, cold)?,
-        (host, _) => mobility::moves_for(&fleet, id, host.map(|host| host.id), cold)?,
+        (_, _, Some(disks)) => mobility::moves_to_datastore(
+            &fleet,
+            disks,
+            (host.map(|it| it.id), cluster.map(|it| it.id)),
+        )?,
+        (None, Some(cluster), None) => mobility::moves_to_cluster(&fleet, id, cluster.id, cold)?,
+        (host, _, None) => mobility::moves_for(&fleet, id, host.map(|host| host.id), cold)?,
     };
     let reason = MigrationReason::new(Cause::Operator, "an operator asked for it");
-    let migrate = CommandBody::Migrate { moves, reason };
+    let migrate = match disks {
+        Some(disks) => CommandBody::MigrateDisks { moves, reason, disks },
+        None => CommandBody::Migrate { moves, reason },
+    };
     let accepted = write.submit(&call.api, EndpointId::SYSTEM, STEP, migrate).await?;
     respond(&call, accepted.revision.index, &started_numbers(&accepted)).await
 }

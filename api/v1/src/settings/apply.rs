@@ -150,6 +150,7 @@ impl Apply<'_> {
         }
         for Named { name, mut body } in clusters {
             body.availability.get_or_insert_default();
+            body.cell_balancing.get_or_insert_default();
             body.policy.0.failure_domain.get_or_insert(None);
             self.change(&Key::named(Kind::Cluster, &name), |plan| {
                 let id = plan.fleet.cluster_named(&name).ok_or_else(|| gone("cluster"))?.id;

@@ -4,7 +4,7 @@
 //! validation rejects unknown fields. Serde cannot, because these types flatten their parts.
 
 use berth_model::view::{
-    AvailabilityPatch, ContainerNetworkRequest, DiskLimitsView, DockerSettings,
+    AvailabilityPatch, CellBalancingView, ContainerNetworkRequest, DiskLimitsView, DockerSettings,
     EndpointPolicyPatch, EndpointSettings, FailoverRequest, PolicyOptions, PolicyRequest, RulePut,
     RuleRequest, VolumeScheduleRequest, VolumeStoreRequest, bounds,
 };
@@ -103,6 +103,8 @@ pub struct ClusterBody {
     pub availability: Option<AvailabilityPatch>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failover_clusters: Option<Vec<String>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cell_balancing: Option<CellBalancingView>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -243,13 +245,15 @@ fn cluster(generator: &mut SchemaGenerator) -> Value {
     let availability = generator.subschema_for::<AvailabilityPatch>().to_value();
     json!({
         "description": "A cluster's settings. Omitted fields take their default, except \
-            `policy.cpu_model`, `availability` and `availability.armed`, which are unchanged.",
+            `policy.cpu_model`, `cell_balancing`, `availability` and `availability.armed`, which are \
+            unchanged.",
         "type": "object",
         "additionalProperties": false,
         "properties": {
             "policy": policy,
             "availability": availability,
             "failover_clusters": failover,
+            "cell_balancing": generator.subschema_for::<CellBalancingView>().to_value(),
         },
     })
 }

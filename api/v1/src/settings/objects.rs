@@ -45,6 +45,10 @@ pub fn configure_cluster(
             .and_then(|policy| plan.push(CommandBody::SetAvailability { cluster, policy }))
             .map_err(|problem| within("availability", problem))?;
     }
+    let balancing = plan.fleet.cell_balancing(cluster).into();
+    if let Some(settings) = body.cell_balancing.filter(|settings| *settings != balancing) {
+        plan.push(crate::migrations::cell_plan::set(cluster, settings))?;
+    }
     let current = plan.fleet.cluster(cluster).and_then(|it| it.failover_clusters.as_ref());
     if current.is_none() && body.failover_clusters.is_none() {
         return Ok(());

@@ -30,6 +30,7 @@ pub fn cluster(fleet: &Fleet, cluster: &Cluster) -> ClusterView {
         charged: resources(charged),
         failover_clusters: cluster.failover_clusters.as_ref().map(|ids| cluster_names(fleet, ids)),
         draining: cluster.drain.is_some(),
+        cell_balancing: fleet.cell_balancing(cluster.id).into(),
         rolling_maintenance: fleet.rolling_maintenance(cluster.id).map(|rolling| rolling.state),
     }
 }

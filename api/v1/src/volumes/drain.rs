@@ -1,8 +1,10 @@
-//! Datastore drains: block new placements, move the volumes elsewhere, and report the objects that
-//! stay.
+//! Datastore drains: block new placements, move the volumes, delta disks and images elsewhere, and
+//! report the objects that stay.
 //!
 //! A destination chosen here is reachable from every host that reached the source, so no container
 //! loses a candidate host. The handler does not wait for the moves and stores no state.
+
+mod deltas;
 
 use super::adoption::find;
 use super::jobs::movable;
@@ -57,7 +59,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "drainDatastore",
         needs: RequiredAccess::Cell(Access::Operator),
         tag: "datastores",
-        summary: "Put a datastore into maintenance and move its volumes elsewhere.",
+        summary: "Put a datastore into maintenance and start to move its contents elsewhere.",
         parameters: &[&[NAME], WRITE],
         body: Some(Body { schema: schema_of::<DrainRequest>, required: false, example: "{}" }),
         answers: &[REMAINING],
@@ -119,7 +121,13 @@ async fn begin(call: Call) -> Result<HttpResponse, Problem> {
             }
         }
     }
-    Ok(HttpResponse::Ok().json(left(&newest(api), from, &refused, unknown)))
+    deltas::copy_images(&call, from, to).await;
+    let stay = deltas::start_moves(&call, &write, from, to).await?;
+    let mut view = left(&newest(api), from, &refused, unknown);
+    for disk in view.delta_disks.iter_mut().filter(|disk| disk.migration.is_none()) {
+        disk.stays = stay.get(&disk.container_vm).cloned().or(disk.stays.take());
+    }
+    Ok(HttpResponse::Ok().json(view))
 }
 
 /// Returns the volumes on datastore `from` that the drain still has to move: all except volumes
@@ -153,7 +161,7 @@ fn destination(
     movable(fleet, volume, to).map(|()| to.id)
 }
 
-/// Picks a destination for a volume on the drained datastore `from`: the datastore with the most
+/// Picks a destination for a disk on the drained datastore `from`: the datastore with the most
 /// free space that has the same storage class as `from`, has `needed` bytes free, and is reachable
 /// from all hosts that reach `from`.
 fn with_most_free_space<'a>(
@@ -214,6 +222,7 @@ fn left(
     let vms = fleet.containers().filter(|vm| {
         vm.datastore == Some(datastore) && !matches!(vm.state, VmState::Removing { .. })
     });
+    let delta_disks: Vec<_> = vms.map(|vm| deltas::state(fleet, vm)).collect();
     let only_here = BTreeSet::from([datastore]);
     let images = fleet.images_of(EndpointId::SYSTEM);
     let images = images.filter(|image| image.datastores == only_here).map(|image| {
@@ -222,7 +231,8 @@ fn left(
     });
     DrainView {
         volumes: volumes.collect(),
-        container_vms: vms.map(|vm| qualified_name(vm.endpoint(), &vm.name)).collect(),
+        container_vms: delta_disks.iter().map(|disk| disk.container_vm.clone()).collect(),
+        delta_disks,
         // Deduplicate: several endpoints may have the same image.
         images: images.collect::<BTreeSet<String>>().into_iter().collect(),
         unknown,

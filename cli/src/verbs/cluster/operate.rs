@@ -164,6 +164,7 @@ berth cluster failover east --none")]
         connection: Connection,
     },
     UpgradeHosts(mobility::upgrade::Arguments),
+    Balancing(mobility::cell_plan::Settings),
     Rolling {
         #[command(subcommand)]
         verb: mobility::rolling::Verb,
@@ -292,6 +293,7 @@ pub async fn cluster(verb: ClusterVerb) -> Result<()> {
                 .with_context(|| format!("`{cluster}` was not changed"))?;
             get::print(&get::CLUSTERS, &view, connection.output)
         }
+        ClusterVerb::Balancing(settings) => mobility::cell_plan::configure(settings).await,
         ClusterVerb::Rolling { verb } => mobility::rolling::run(verb).await,
         ClusterVerb::UpgradeHosts(arguments) => mobility::upgrade::run(arguments).await,
         ClusterVerb::Delete { cluster, connection } => {

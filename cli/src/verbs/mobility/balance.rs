@@ -12,16 +12,18 @@ use berth_client::view::{AdviceView, ImbalanceView, MigrationView};
 use berth_client::{Client, ListQuery, WriteOptions};
 use berth_model::availability::BalancingMode;
 
-/// Show or apply the migrations that would balance a cluster.
+/// Show or apply the moves that would balance the cell or one cluster.
 ///
-/// Also lists the hosts that could be emptied and powered off.
+/// The plan for the cell moves container VMs between clusters and hosts, and disks between
+/// datastores. For one cluster, also lists the hosts that could be emptied and powered off.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
+    berth balance\n  \
     berth balance default\n  \
     berth balance default --apply")]
 pub struct Arguments {
-    /// Name or ID of the cluster.
-    cluster: String,
+    /// Name or ID of the cluster [default: the whole cell].
+    cluster: Option<String>,
     /// Run the migrations, within the cluster's limits, until no more are recommended.
     #[arg(long)]
     apply: bool,
@@ -32,6 +34,9 @@ pub struct Arguments {
 pub async fn run(arguments: Arguments) -> Result<()> {
     let Arguments { cluster, apply: is_applied, connection } = arguments;
     let (client, format) = (connection.client()?, connection.output);
+    let Some(cluster) = cluster else {
+        return super::cell_plan::run(&client, is_applied, format).await;
+    };
     if !is_applied {
         return show(&client.advice(&cluster).await?, format);
     }

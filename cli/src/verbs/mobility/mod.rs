@@ -5,6 +5,7 @@
 //! the cell continues the migration, drain or maintenance.
 
 pub mod balance;
+pub mod cell_plan;
 pub mod cluster_drain;
 pub mod drain;
 pub mod rolling;
@@ -22,7 +23,7 @@ use berth_client::{Client, WriteOptions};
 /// Seconds between progress messages for a running migration.
 const PROGRESS_SECONDS: u8 = 5;
 
-/// Live-migrate a container VM to another host or cluster.
+/// Live-migrate a container VM to another host, cluster or datastore.
 ///
 /// `berth get migrations` lists all migrations.
 #[derive(Clone, Debug, clap::Args)]
@@ -30,6 +31,7 @@ const PROGRESS_SECONDS: u8 = 5;
     berth migrate web\n  \
     berth migrate web --to h2\n  \
     berth migrate web --to-cluster west\n  \
+    berth migrate web --datastore ssd-2\n  \
     berth migrate web --cancel")]
 pub struct Arguments {
     /// Name, ID or ID prefix of the container VM.
@@ -40,11 +42,14 @@ pub struct Arguments {
     /// Name or ID of the target cluster. Disks that this cluster cannot reach are copied.
     #[arg(long, value_name = "CLUSTER")]
     to_cluster: Option<String>,
+    /// Name or ID of a datastore to which the migration moves the delta disk and the disk volumes.
+    #[arg(long, value_name = "DATASTORE", conflicts_with = "cold")]
+    datastore: Option<String>,
     /// Stop the container VM and start it on the target, instead of migrating it live.
     #[arg(long)]
     cold: bool,
     /// Cancel the migration in progress.
-    #[arg(long, conflicts_with_all = ["to", "to_cluster", "cold"])]
+    #[arg(long, conflicts_with_all = ["to", "to_cluster", "datastore", "cold"])]
     cancel: bool,
     /// Do not wait until the migration has finished.
     #[arg(long)]
@@ -85,13 +90,15 @@ fn state_label(migration: &MigrationView) -> &str {
 }
 
 pub async fn migrate(arguments: Arguments) -> Result<()> {
-    let Arguments { container, to, to_cluster, cold, cancel, no_wait, connection } = arguments;
+    let Arguments { container, to, to_cluster, datastore, cold, cancel, no_wait, connection } =
+        arguments;
     let (client, options) = (connection.client()?, &WriteOptions::NONE);
     let (response, expected_state) = match cancel {
         true => (client.cancel_migration(&container, options).await, "cancelled"),
         false => {
             let mut request = MigrationOptions::default();
             (request.to, request.to_cluster, request.cold) = (to, to_cluster, cold);
+            request.datastore = datastore;
             (client.migrate_with(&container, &request, options).await, "moved")
         }
     };
@@ -122,7 +129,7 @@ pub async fn migrate(arguments: Arguments) -> Result<()> {
     }
 }
 
-async fn await_end(client: &Client, number: u64) -> Result<MigrationView> {
+pub async fn await_end(client: &Client, number: u64) -> Result<MigrationView> {
     let started = berth_cli_base::clock::now();
     loop {
         let response = retry_unavailable(None, async || {

@@ -85,7 +85,8 @@ impl Receiving {
             .map_err(MigrationError::TargetRunDirectory)?;
         records::save_started(&settings.run_directory, started_at)
             .map_err(MigrationError::TargetRunDirectory)?;
-        let plan = self.plan(&settings, &shape)?;
+        let moves_delta = participant.part.order.copies.delta.is_some();
+        let plan = self.plan(&settings, &shape, moves_delta)?;
         records::save_base(&settings.run_directory, &plan.base)
             .map_err(MigrationError::TargetRunDirectory)?;
         storage.create_directories(&self.mirrors).await?;
@@ -131,15 +132,23 @@ impl Receiving {
         Ok(())
     }
 
-    fn plan(&self, settings: &VmSettings, shape: &VmShape) -> Result<LaunchPlan, MigrationError> {
+    fn plan(
+        &self,
+        settings: &VmSettings,
+        shape: &VmShape,
+        moves_delta: bool,
+    ) -> Result<LaunchPlan, MigrationError> {
         let mut plan = settings.plan();
         let nodes = plan.numa.len().max(1);
         if nodes != usize::from(shape.numa_nodes) {
             return Err(MigrationError::NumaMismatch { guest: shape.numa_nodes, placed: nodes });
         }
         if shape.image_datastore != settings.order.image_datastore && !plan.spec.is_file_server() {
-            let reached = self.bases.get(&shape.image_datastore).cloned();
-            plan.base = reached.unwrap_or_else(|| settings.directory.join(records::BASE_FILE));
+            // The base disk follows a delta disk that moves, and then stays with it, so that the old
+            // datastore can be retired.
+            let own = settings.directory.join(records::BASE_FILE);
+            let reached = self.bases.get(&shape.image_datastore);
+            plan.base = reached.filter(|_| !moves_delta && !own.exists()).cloned().unwrap_or(own);
         }
         let VmShape { vcpus, memory, cpu_model, .. } = shape.clone();
         Ok(LaunchPlan { vcpus, memory, cpu_model, ..plan })

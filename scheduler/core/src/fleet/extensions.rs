@@ -8,8 +8,11 @@
 
 use super::admit::invalid;
 use super::{ApplyContext, Fleet, hash};
+use berth_model::cell_balancing::CellBalancing;
 use berth_model::change::{Answer, Change};
-use berth_model::{ContainerVm, Endpoint, EndpointId, Extension, Record, Rejection, SettingKind};
+use berth_model::{
+    ClusterId, ContainerVm, Endpoint, EndpointId, Extension, Record, Rejection, SettingKind,
+};
 use std::sync::Arc;
 
 static EMPTY: Extension = Extension::EMPTY;
@@ -25,6 +28,10 @@ impl Fleet {
             self.extensions.get(record)
         };
         found.unwrap_or(&EMPTY)
+    }
+
+    pub fn cell_balancing(&self, cluster: ClusterId) -> CellBalancing {
+        self.extension(&Record::Cluster(cluster)).cell_balancing()
     }
 
     /// Returns all non-empty extensions: of endpoints, of container VMs, and then of the other

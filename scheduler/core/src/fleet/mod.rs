@@ -70,6 +70,7 @@ pub use query::{Prefixed, ReservationsByHost};
 #[cfg(any(test, feature = "testing"))]
 pub use visits::count_visits;
 pub(crate) use visits::visit;
+pub(crate) use volume::mounts::datastores_of_vm;
 pub use volume::server_steps::FileServerStep;
 
 use auth::revocations::RevocationList;
@@ -415,7 +416,10 @@ impl Fleet {
             }
             CommandBody::DeclareDead { incident, proof } => self.declare_dead(at, incident, proof),
             CommandBody::ReleaseBrake { cluster } => self.release_brake(at, cluster),
-            CommandBody::Migrate { moves, reason } => self.migrate(at, &moves, reason),
+            CommandBody::Migrate { moves, reason } => self.migrate(at, &moves, None, reason),
+            CommandBody::MigrateDisks { moves, reason, disks } => {
+                self.migrate(at, &moves, Some(disks), reason)
+            }
             CommandBody::CancelMigration { container } => self.cancel_migration(at, container),
             CommandBody::DrainHost { host } => self.drain_host(at, host),
             CommandBody::ShutDownHost { host, reboot, policy } => {

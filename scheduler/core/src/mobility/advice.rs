@@ -11,9 +11,11 @@ use super::round::{MoveAttempt, MoveProposal, Round, in_drain_order};
 use super::usage::Usage;
 use crate::fleet::{Fleet, immovable};
 use berth_model::availability::{BalancingGoal, BalancingMode};
-use berth_model::mobility::{Cause, Drain, MigrationBlocker, MigrationReason, Move};
+use berth_model::mobility::{
+    Cause, DiskMove, Drain, Manner, MigrationBlocker, MigrationReason, Move,
+};
 use berth_model::{
-    ClusterId, ContainerId, FeatureLevel, HostId, Rejection, ReservationId, Timestamp,
+    ClusterId, ContainerId, FeatureLevel, Host, HostId, Rejection, ReservationId, Timestamp,
 };
 use berth_scheduler_solvers::balancing::Imbalance;
 
@@ -137,6 +139,55 @@ pub fn moves_to_cluster(
     first_accepted(fleet, group.targets_in_other_clusters(Some(to), true, failed_target)?)
 }
 
+/// Returns the live migrations that take a container VM's disks to another datastore. Its new host
+/// is `host`, or else the best host of `cluster`, which defaults to its own.
+pub fn moves_to_datastore(
+    fleet: &Fleet,
+    disks: DiskMove,
+    (host, cluster): (Option<HostId>, Option<ClusterId>),
+) -> Result<Vec<Move>, Rejection> {
+    fleet.check_level(FeatureLevel::HOST_GROUPS)?;
+    let vm = fleet.container(disks.container).ok_or(Rejection::NoSuchContainer(disks.container))?;
+    let refuse =
+        |why: &str| immovable(vm, MigrationBlocker::DiskCannotMove { why: why.to_owned() });
+    fleet.check_disk_move(vm, disks)?;
+    let group = MoveGroup::of(fleet, vm.id, MoveInitiator::Operator { cold: false });
+    let mut group = group
+        .ok_or_else(|| refuse("its delta disk moves only while it runs; start it, or remove it"))?;
+    let mode = migration_mode(fleet, vm, MoveInitiator::Operator { cold: false });
+    if mode.map_err(|why| immovable(vm, why))? == Manner::Cold {
+        return Err(refuse(
+            "its label berth.ha.move forbids the live migration that moves its disks",
+        ));
+    }
+    let (from, own) = (group.first().from, group.first().cluster);
+    let cluster =
+        host.and_then(|id| fleet.host(id)).map(|it| it.cluster).or(cluster).unwrap_or(own);
+    fleet.check_target_cluster(vm, cluster).map_err(|why| immovable(vm, why))?;
+    if cluster != own {
+        group.ignore_cluster_pins();
+    }
+    group.move_disks(Some(disks));
+    let is_wanted = |it: &&Host| {
+        it.id != from
+            && host.is_none_or(|id| id == it.id)
+            && it.facts.datastores.contains_key(&disks.to)
+    };
+    let mut hosts = fleet.hosts_of(cluster).filter(is_wanted).peekable();
+    if hosts.peek().is_none() {
+        return Err(refuse(
+            "its disks move by a live migration, which needs a target host other than its own that \
+             reaches the datastore; choose another host, cluster or datastore",
+        ));
+    }
+    let mut targets = group.targets_among(hosts, None)?;
+    let reason = || MigrationReason::new(Cause::Operator, "");
+    let check = |moves: &[Move]| fleet.clone().project_migrations(moves, Some(disks), reason());
+    let accepted = targets.iter().take(TRIES_MAX).position(|it| check(&it.moves).is_ok());
+    let moves = targets.swap_remove(accepted.unwrap_or(0)).moves;
+    check(&moves).map(|()| moves)
+}
+
 /// Returns the migrations to the best-ranked target host that `apply` would accept. If `apply`
 /// would accept no target, returns its rejection of the best-ranked one.
 fn first_accepted(fleet: &Fleet, mut targets: Vec<MoveTarget>) -> Result<Vec<Move>, Rejection> {
@@ -146,7 +197,7 @@ fn first_accepted(fleet: &Fleet, mut targets: Vec<MoveTarget>) -> Result<Vec<Mov
 }
 
 fn check(fleet: &Fleet, moves: &[Move]) -> Result<(), Rejection> {
-    fleet.clone().project_migrations(moves, MigrationReason::new(Cause::Operator, ""))
+    fleet.clone().project_migrations(moves, None, MigrationReason::new(Cause::Operator, ""))
 }
 
 /// Returns the drain status of a host, or `None` if the host does not exist.

@@ -98,7 +98,12 @@ impl MigrationHistory {
     /// Returns whether the container VM migrated off `host` in the last hour for a reason other
     /// than a drain.
     pub fn has_left(&self, id: ContainerId, host: HostId) -> bool {
-        self.moves_of(id).any(|(_, from, cause)| *from == host && *cause != Cause::Drain)
+        self.hosts_left(id).any(|left| left == host)
+    }
+
+    /// Returns the hosts that the container VM left in the last hour for a reason other than a drain.
+    pub fn hosts_left(&self, id: ContainerId) -> impl Iterator<Item = HostId> {
+        self.moves_of(id).filter(|(.., cause)| *cause != Cause::Drain).map(|(_, from, _)| *from)
     }
 
     fn moves_of(&self, id: ContainerId) -> impl Iterator<Item = &(Timestamp, HostId, Cause)> {

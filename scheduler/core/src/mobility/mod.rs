@@ -4,25 +4,29 @@
 //!  fleet, usage, time ─► Mover::plan ─► 1 hosts that are drained ───────────────┐
 //!                                       2 required rules that are broken        ├─► Migrate, each
 //!                                       3 back to a preferred or a former host  │
-//!                                       4 balancing or packing ─────────────────┘
+//!                                       4 balancing across clusters             │
+//!                                       5 balancing or packing in a cluster ────┘
 //! ```
 //!
 //! Guarantees: an unchanged fleet accepts every proposal, in order. Each choice is made on the
 //! fleet as it will be after all migrations in progress. Only step 1 runs in a cluster that is
 //! disarmed or whose brake is engaged. The other steps do not undo each other: each respects
-//! required rules, and the last two do not worsen preferred rules. One call does a bounded amount
+//! required rules, and the last three do not worsen preferred rules. One call does a bounded amount
 //! of work, and almost none if there is nothing to do. State kept between calls can safely be lost.
 //!
-//! Does not: read a clock, or copy disks except for a drain.
+//! Does not: read a clock, or copy disks except for a drain, step 4 and [`Mover::plan_storage`].
 
 mod advice;
 mod balancer;
+mod cell_plan;
+mod cluster_moves;
 mod cluster_plan;
 mod group_move;
 mod history;
 mod move_group;
 mod rolling;
 mod round;
+mod storage_moves;
 #[cfg(test)]
 mod tests;
 mod usage;
@@ -30,8 +34,9 @@ mod violations;
 
 pub use advice::{
     Advice, DrainStatus, Leaving, advise, advise_until, drain_status, drain_status_until,
-    moves_for, moves_to_cluster,
+    moves_for, moves_to_cluster, moves_to_datastore,
 };
+pub use cell_plan::{PlannedMove, Route, plan_cell};
 pub use round::MoveProposal;
 pub use usage::Usage;
 
@@ -39,10 +44,12 @@ use crate::fleet::Fleet;
 use balancer::Balancer;
 use berth_model::availability::BalancingMode;
 use berth_model::{ClusterId, CommandBody, ContainerId, FeatureLevel, HostId, Timestamp};
+use cluster_moves::ClusterBalancer;
 use history::MigrationHistory;
 use rolling::RollingPlanner;
 use round::{MoveAttempt, Round, in_drain_order};
 use std::collections::{BTreeMap, BTreeSet};
+use storage_moves::StorageBalancer;
 use violations::ViolationScan;
 
 /// Maximum number of searches for a target host that each planning step (such as drains or
@@ -64,6 +71,8 @@ pub struct Mover {
     topology: (u64, u64),
     balancers: BTreeMap<ClusterId, Balancer>,
     rolling: RollingPlanner,
+    clusters: ClusterBalancer,
+    storage: StorageBalancer,
 }
 
 impl Mover {
@@ -82,6 +91,21 @@ impl Mover {
         }
         self.history.update(fleet, now);
         self.rolling.plan(fleet, &self.history, now)
+    }
+
+    /// Returns the commands that start the moves of automatic storage balancing. They must be applied
+    /// in order, and before the next call.
+    pub fn plan_storage(
+        &mut self,
+        fleet: &Fleet,
+        usage: &Usage,
+        now: Timestamp,
+    ) -> Vec<CommandBody> {
+        if fleet.roll_call().is_some() {
+            return Vec::new();
+        }
+        self.history.update(fleet, now);
+        self.storage.tick(fleet, &self.history, usage, now)
     }
 
     /// Like [`Self::plan`], but plans only drains.
@@ -136,6 +160,8 @@ impl Mover {
                 });
             }
         }
+        round.searches_left = SEARCHES_MAX;
+        self.clusters.tick(round);
         round.searches_left = SEARCHES_MAX;
         self.balance(round, usage);
     }

@@ -11,7 +11,7 @@ use crate::fleet::rules::{MatchedRules, cost, host_breaks};
 use crate::fleet::{ClusterLoad, Fleet, MigrationCandidate, immovable};
 use crate::placement::{Guides, PlacementQuery, scan};
 use berth_model::availability::{HaPolicy, Mobility};
-use berth_model::mobility::{Manner, MigrationBlocker, Move};
+use berth_model::mobility::{DiskMove, Manner, MigrationBlocker, Move};
 use berth_model::{
     ClusterId, ContainerId, ContainerVm, Explanation, Host, HostId, PlacementRefusal, Rejection,
     Resources, RuleId, RuleKind,
@@ -31,6 +31,8 @@ pub(super) enum MoveInitiator {
     /// The planner chose the migration by itself. It is cold only if a VM's label requires that,
     /// and targets only hosts on which no rule would force the VMs to move again.
     Automatic,
+    /// Like `Automatic`, for a move to another cluster or datastore, which may copy disks.
+    Copying,
 }
 
 /// Container VMs that migrate together.
@@ -159,6 +161,20 @@ impl MoveGroup {
         &self.members[0].candidate
     }
 
+    /// Makes the migration of the first VM move its disks.
+    pub fn move_disks(&mut self, disks: Option<DiskMove>) {
+        self.members[0].candidate.disk_move = disks;
+    }
+
+    /// Lets the group leave the clusters to which its VMs are pinned.
+    pub fn ignore_cluster_pins(&mut self) {
+        self.members.iter_mut().for_each(|member| member.candidate.demand.cluster = None);
+    }
+
+    pub fn is_copying(&self) -> bool {
+        self.initiator == MoveInitiator::Copying
+    }
+
     pub fn ids(&self) -> impl Iterator<Item = ContainerId> {
         self.members.iter().map(|member| member.candidate.vm.id)
     }
@@ -195,8 +211,17 @@ impl MoveGroup {
         failed_target: Option<HostId>,
     ) -> Result<Vec<MoveTarget>, Rejection> {
         let hosts = self.without_members.hosts_of(self.first().cluster);
+        self.targets_among(hosts.filter(|host| is_wanted(host)), failed_target)
+    }
+
+    /// Like [`Self::targets`], for hosts of any cluster.
+    pub fn targets_among<'a>(
+        &self,
+        hosts: impl Iterator<Item = &'a Host>,
+        failed_target: Option<HostId>,
+    ) -> Result<Vec<MoveTarget>, Rejection> {
         let mut search = TargetSearch::default();
-        self.examine(hosts.filter(|host| is_wanted(host)), &mut search);
+        self.examine(hosts, &mut search);
         self.ranked(search, failed_target)
     }
 
@@ -328,7 +353,7 @@ impl MoveGroup {
                 };
                 moves.push(Move { container: candidate.vm.id, to: host.id, manner: mode });
             }
-            if self.initiator == MoveInitiator::Automatic {
+            if matches!(self.initiator, MoveInitiator::Automatic | MoveInitiator::Copying) {
                 fleet.check_stable_target(host, candidate).map_err(TargetRefusal::Refused)?;
             }
         }
@@ -374,12 +399,18 @@ impl MoveGroup {
 }
 
 /// Returns the allocated share of a cluster's CPU or memory, whichever is higher, in millionths.
-fn fullness(fleet: &Fleet, cluster: ClusterId) -> u128 {
+pub(super) fn fullness(fleet: &Fleet, cluster: ClusterId) -> u64 {
     let ClusterLoad { limit, charged, .. } = fleet.load_of_cluster(cluster);
-    let share = |part: u64, all: u64| {
-        (u128::from(part) * 1_000_000).checked_div(all.into()).unwrap_or(u128::MAX)
-    };
-    share(charged.cpu.0, limit.cpu.0).max(share(charged.memory.0, limit.memory.0))
+    larger_share(charged, limit)
+}
+
+pub(super) fn larger_share(part: Resources, all: Resources) -> u64 {
+    millionths(part.cpu.0, all.cpu.0).max(millionths(part.memory.0, all.memory.0))
+}
+
+pub(super) fn millionths(part: u64, all: u64) -> u64 {
+    let share = (u128::from(part) * 1_000_000).checked_div(all.into());
+    share.and_then(|share| share.try_into().ok()).unwrap_or(u64::MAX)
 }
 
 /// Returns the total cost of the preferred host rules that `host` violates.
@@ -404,10 +435,16 @@ pub(super) fn migration_mode(
         | (MoveInitiator::Operator { .. }, Mobility::Cold) => {
             return Ok(Manner::Cold);
         }
-        (MoveInitiator::Drain | MoveInitiator::Automatic, Mobility::Never) => {
+        (
+            MoveInitiator::Drain | MoveInitiator::Automatic | MoveInitiator::Copying,
+            Mobility::Never,
+        ) => {
             return Err(MigrationBlocker::Never);
         }
-        (MoveInitiator::Drain | MoveInitiator::Automatic, Mobility::Cold) => Manner::Cold,
+        (
+            MoveInitiator::Drain | MoveInitiator::Automatic | MoveInitiator::Copying,
+            Mobility::Cold,
+        ) => Manner::Cold,
         (MoveInitiator::Operator { .. }, Mobility::Never) | (_, Mobility::Live) => Manner::Live,
     };
     // Only a cold migration requested by an operator may interrupt a pause or a volume job.

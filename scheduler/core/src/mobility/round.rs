@@ -5,13 +5,14 @@
 //! and within the concurrency limits) and after all migrations have finished. A move that must wait
 //! for the first condition does not take a worse host instead.
 
+use super::cluster_plan::hosts_in;
 use super::history::MigrationHistory;
-use super::move_group::{MoveGroup, MoveInitiator, MoveTarget, host_penalty};
+use super::move_group::{MoveGroup, MoveInitiator, MoveTarget, host_penalty, larger_share};
 use super::violations::misplacement;
 use super::{group_move, later};
-use crate::fleet::{Fleet, immovable};
+use crate::fleet::{Fleet, datastores_of_vm, immovable};
 use crate::placement::failover_capacity::{FailoverCapacity, MemberSpec};
-use berth_model::mobility::{Cause, MigrationBlocker, MigrationReason, Move};
+use berth_model::mobility::{Cause, DiskMove, MigrationBlocker, MigrationReason, Move};
 use berth_model::system_vm::DRAIN_WAIT_MS;
 use berth_model::{
     ClusterId, CommandBody, ContainerId, Explanation, Host, HostId, HostState, Rejection, RuleId,
@@ -24,6 +25,8 @@ use std::cmp::Reverse;
 const SETTLED_MS: u64 = 10_000;
 /// Maximum number of pre-screened target hosts that one search validates against the fleet.
 const TRIES_MAX: usize = 32;
+/// Number of a cluster's emptiest hosts that a move which may copy disks tries before all others.
+const FIRST_HOSTS: usize = 8;
 
 /// Moves that start together.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -185,6 +188,54 @@ impl<'a> Round<'a> {
         self.search(id, reason, |round, host| host.id == to && round.is_settled(to), is_no_worse)
     }
 
+    /// Plans a balancing move that may copy disks: to the cluster `to`, or with `disks` to another
+    /// datastore. It worsens no preferred rule, and keeps the failover capacity of `to`.
+    pub fn send_copying(
+        &mut self,
+        id: ContainerId,
+        (to, disks): (ClusterId, Option<DiskMove>),
+        reason: MigrationReason,
+    ) -> MoveAttempt {
+        let Some(from) = self.host_of(id).and_then(|host| self.fleet.host(host)) else {
+            return MoveAttempt::NotNeeded;
+        };
+        if ![from.cluster, to].iter().all(|it| self.fleet.allows_automatic_moves(*it))
+            || !self.can_start_migration(from.id)
+        {
+            return MoveAttempt::Deferred;
+        }
+        self.searches_left -= 1;
+        let fleet = self.projected.clone();
+        let Some(mut group) = MoveGroup::of(&fleet, id, MoveInitiator::Copying) else {
+            return MoveAttempt::NotNeeded;
+        };
+        // A copy that has failed, for example by its timeout, would most likely fail again.
+        if group.ids().any(|id| self.history.failure(id).is_some() || self.is_in_use(id)) {
+            return MoveAttempt::InBackoff;
+        }
+        group.move_disks(disks);
+        let hosts = hosts_in(&fleet, to).filter(|it| it.id != from.id && self.is_settled(it.id));
+        let mut hosts: Vec<&Host> = hosts.collect();
+        hosts.sort_by_cached_key(|it| {
+            larger_share(fleet.load_of_host(it).charged, fleet.limit_of_host(it))
+        });
+        let (first, others) = hosts.split_at(hosts.len().min(FIRST_HOSTS));
+        let now = group.penalty();
+        let mut try_hosts = |hosts: &[&Host]| match group.targets_among(hosts.iter().copied(), None)
+        {
+            Ok(mut targets) => {
+                targets.retain(|it| it.penalty.hosts <= now.hosts && it.penalty.all <= now.all);
+                self.propose_best_target(&group, targets, reason.clone())
+            }
+            Err(rejection) => MoveAttempt::Stuck(rejection),
+        };
+        let attempt = try_hosts(first);
+        if matches!(attempt, MoveAttempt::Stuck(_)) && !others.is_empty() {
+            return try_hosts(others);
+        }
+        attempt
+    }
+
     /// Returns the container VM's host after all running and proposed migrations.
     pub fn host_of(&self, id: ContainerId) -> Option<HostId> {
         self.projected.container(id)?.state.charged().map(|(host, _)| host)
@@ -294,29 +345,32 @@ impl<'a> Round<'a> {
         targets: Vec<MoveTarget>,
         reason: MigrationReason,
     ) -> MoveAttempt {
-        let (mut refused, mut awaited) = (None, None);
+        let (mut refused, mut awaited, disks) = (None, None, group.first().disk_move);
         for target in targets.into_iter().take(TRIES_MAX) {
             if awaited.is_some_and(|class| class != target.class()) {
                 break;
             }
-            let after = match self.projected.after_moves(&target.moves) {
+            let after = match self.projected.after_moves_of_disks(&target.moves, disks) {
                 Ok(after) => after,
                 Err(rejection) => {
                     refused = refused.or(Some(rejection));
                     continue;
                 }
             };
+            let is_stranded = |id| can_fail_over(&self.projected, id) && !can_fail_over(&after, id);
+            if group.is_copying() && group.ids().any(is_stranded) {
+                continue;
+            }
             let mut in_flight = self.in_flight.clone();
-            if in_flight
-                .as_mut()
-                .is_some_and(|it| it.project_migrations(&target.moves, reason.clone()).is_err())
-            {
+            if in_flight.as_mut().is_some_and(|it| {
+                it.project_migrations(&target.moves, disks, reason.clone()).is_err()
+            }) {
                 awaited = Some(target.class());
                 continue;
             }
             // Check failover capacity only for the chosen host: the check costs as much as the rest
             // of the search.
-            if matches!(reason.cause, Cause::Balance | Cause::MoveBack)
+            if (group.is_copying() || matches!(reason.cause, Cause::Balance | Cause::MoveBack))
                 && let Err(why) = self.check_failover_capacity(&target)
             {
                 return MoveAttempt::Stuck(immovable(&group.first().vm, why));
@@ -356,6 +410,12 @@ impl<'a> Round<'a> {
         }
         Ok(())
     }
+}
+
+/// Whether more than one host reaches each of the container VM's disks.
+fn can_fail_over(fleet: &Fleet, id: ContainerId) -> bool {
+    let mut datastores = fleet.container(id).into_iter().flat_map(datastores_of_vm);
+    datastores.all(|id| fleet.datastore(id).is_some_and(|it| it.hosts.len() > 1))
 }
 
 /// Returns a host's container VMs in drain order: by descending priority, then by descending memory

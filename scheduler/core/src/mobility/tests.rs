@@ -1,6 +1,7 @@
 //! Tests of the migration planner, on a cell whose nodes carry out every order immediately.
 
 mod balancing;
+mod cell_plan;
 mod rolling;
 
 use super::*;
@@ -53,6 +54,9 @@ impl World {
             self.cell.time += 1000;
             for proposal in self.mover.plan(&self.cell.fleet, &self.usage, self.now()) {
                 self.cell.apply_as_system(proposal.command()).unwrap();
+            }
+            for command in self.mover.plan_storage(&self.cell.fleet, &self.usage, self.now()) {
+                self.cell.apply_as_system(command).unwrap();
             }
             let open: Vec<Migration> = self.cell.fleet.migrations().cloned().collect();
             self.peak_migrations = self.peak_migrations.max(open.len());

@@ -1,4 +1,5 @@
-//! Measured CPU and memory usage of container VMs: the latest sample and a moving average.
+//! Measured CPU and memory usage of container VMs: the latest sample and a moving average. Also
+//! the growth of datastores.
 //!
 //! Guarantees: the average covers all samples for the first five minutes and decays exponentially
 //! after that. It is preserved when a container VM migrates. Cloning copies only a pointer.
@@ -7,17 +8,24 @@
 
 use super::later;
 use crate::fleet::Fleet;
-use berth_model::{Bytes, ContainerId, HostId, MilliCpus, Resources, Timestamp};
+use berth_model::{Bytes, ContainerId, DatastoreId, HostId, MilliCpus, Resources, Timestamp};
 use imbl::OrdMap;
 
 /// Time constant of the moving average.
 const HORIZON_MS: u64 = 300_000;
 /// A container VM's usage estimate is dropped after this long without a new sample.
 const FRESH_MS: u64 = 120_000;
+/// Interval between samples of the datastores' used space.
+const SAMPLE_MS: u64 = 1_200_000;
+/// Number of such intervals for which growth is projected: six hours.
+const PROJECTED_SAMPLES: u64 = 18;
 
 #[derive(Clone, Debug, Default)]
 pub struct Usage {
     vms: OrdMap<ContainerId, VmUsageEstimate>,
+    /// The used space of each datastore at the latest samples, oldest first.
+    datastores: OrdMap<DatastoreId, [Bytes; 4]>,
+    next_sample: Timestamp,
 }
 
 /// The latest and the average usage of one container VM.
@@ -71,6 +79,27 @@ impl Usage {
         for id in old {
             self.vms.remove(&id);
         }
+    }
+
+    /// Samples the used space of the datastores, if that is due.
+    pub fn note_datastores(&mut self, fleet: &Fleet, now: Timestamp) {
+        if now < self.next_sample {
+            return;
+        }
+        let sampled = fleet.datastores().map(|datastore| {
+            let used = datastore.capacity.saturating_sub(datastore.free);
+            let [_, a, b, c] = self.datastores.get(&datastore.id).copied().unwrap_or([used; 4]);
+            (datastore.id, [a, b, c, used])
+        });
+        (self.datastores, self.next_sample) = (sampled.collect(), later(now, SAMPLE_MS));
+    }
+
+    /// Projects the lowest growth of a datastore in the last three intervals, so that a single large
+    /// write or move does not count.
+    pub fn growth(&self, id: DatastoreId) -> Bytes {
+        let intervals = self.datastores.get(&id).into_iter().flat_map(|used| used.windows(2));
+        let lowest = intervals.map(|pair| pair[1].saturating_sub(pair[0])).min();
+        Bytes(lowest.unwrap_or_default().0.saturating_mul(PROJECTED_SAMPLES))
     }
 
     pub fn latest(&self, id: ContainerId) -> Option<Resources> {

@@ -1,20 +1,34 @@
 //! The operations on groups of hosts: drains of a rack, labels, admission control for a fault domain,
-//! and rolling maintenance with its tool. They join the random requests in a run's last round.
+//! rolling maintenance with its tool, balancing across clusters, and moves to a datastore. They
+//! join the random requests in a run's last round.
 
 use super::cell::Cell;
 use super::coverage::Occasion;
 use super::topology::FAST;
 use super::{Violation, nodes, properties};
+use berth_model::availability::BalancingMode;
+use berth_model::cell_balancing::CellBalancing;
+use berth_model::mobility::{Cause, DiskMove, MigrationReason};
 use berth_model::rolling::{HostPhase, HostStep, RollingOptions, RollingState, RollingStep};
 use berth_model::{
-    Admission, ClusterId, ClusterPolicy, CommandBody, EndpointId, HostId, Timestamp,
+    Admission, ClusterId, ClusterPolicy, CommandBody, EndpointId, HostId, Record, Setting,
+    Timestamp,
 };
+use berth_scheduler_core::mobility::moves_to_datastore;
 use std::sync::Arc;
 
 pub fn act(cell: &mut Cell) -> Result<(), Violation> {
     let fleet = Arc::clone(&cell.fleet);
     let Some(cluster) = cell.pick(fleet.clusters()) else { return Ok(()) };
-    let command = match cell.rng.within(0..16) {
+    let command = match cell.rng.within(0..22) {
+        16..20 => {
+            let settings =
+                CellBalancing { clusters: BalancingMode::Automatic, ..CellBalancing::DEFAULT };
+            let (record, set) =
+                (Record::Cluster(cluster.id), Setting::CellBalancing(settings).into());
+            CommandBody::ChangeSettings { record, set, remove: Vec::new() }
+        }
+        20.. => return move_disks(cell),
         0 => {
             let hosts = properties::failure_domain(cell);
             hosts.iter().for_each(|host| cell.record_coverage_on(Occasion::Drain, *host));
@@ -56,6 +70,16 @@ pub fn act(cell: &mut Cell) -> Result<(), Violation> {
         }
     };
     cell.apply(command).map(drop)
+}
+
+fn move_disks(cell: &mut Cell) -> Result<(), Violation> {
+    let fleet = Arc::clone(&cell.fleet);
+    let (vm, to) = (cell.pick(fleet.containers()), cell.pick(fleet.datastores()));
+    let (Some(vm), Some(to)) = (vm, to) else { return Ok(()) };
+    let disks = DiskMove { container: vm.id, to: to.id, with_volumes: cell.rng.permille(500) };
+    let Ok(moves) = moves_to_datastore(&fleet, disks, (None, None)) else { return Ok(()) };
+    let reason = MigrationReason::new(Cause::Operator, "");
+    cell.require(EndpointId::SYSTEM, CommandBody::MigrateDisks { moves, reason, disks })
 }
 
 /// Runs one tick of the tool, which reboots each host that it can claim.

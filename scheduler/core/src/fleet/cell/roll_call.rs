@@ -90,6 +90,7 @@ impl Fleet {
             | CommandBody::Place { .. }
             | CommandBody::Reserve(_)
             | CommandBody::Migrate { .. }
+            | CommandBody::MigrateDisks { .. }
             | CommandBody::ShutDownHost { .. }
             | CommandBody::RollMaintenance { .. }
             | CommandBody::CreateVolume(_)

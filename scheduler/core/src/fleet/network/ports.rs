@@ -360,6 +360,17 @@ impl Fleet {
         }
     }
 
+    /// Whether the hosts that serve the VM's published ports in `cluster` go on serving them when the
+    /// VM moves to another cluster of its endpoint.
+    pub(crate) fn keeps_ports_served(
+        &self,
+        vm: &berth_model::ContainerVm,
+        cluster: ClusterId,
+    ) -> bool {
+        vm.spec.network.attachments().is_none_or(|attachments| attachments.ports.is_empty())
+            || self.serving_clusters(vm.endpoint(), None).contains(cluster)
+    }
+
     /// Returns the clusters that serve the ports of an endpoint's container VM that runs in `cluster`.
     fn serving_clusters(
         &self,

@@ -77,7 +77,7 @@ impl Fleet {
         counted.filter(|(_, members)| *members > 0).collect()
     }
 
-    fn may_be_broken(&self, rule: &Rule) -> bool {
+    pub(crate) fn may_be_broken(&self, rule: &Rule) -> bool {
         let Some(scope) = rule.spec.kind.scope() else { return true };
         let groups = self.groups.range(GroupKey { rule: rule.id, value: Arc::default() }..);
         groups.take_while(|(key, _)| key.rule == rule.id).any(|(_, group)| {

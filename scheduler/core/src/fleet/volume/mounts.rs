@@ -268,7 +268,7 @@ impl Fleet {
 
 /// Returns the datastores of a container VM's delta disk and volumes, sorted and deduplicated. The
 /// list is empty until the delta disk is placed.
-pub(in crate::fleet) fn datastores_of_vm(vm: &ContainerVm) -> Vec<DatastoreId> {
+pub(crate) fn datastores_of_vm(vm: &ContainerVm) -> Vec<DatastoreId> {
     let Some(delta) = vm.datastore else { return Vec::new() };
     let volumes = vm.spec.demand.disks.iter().filter_map(|disk| disk.datastore);
     let mut all: Vec<DatastoreId> = volumes.chain([delta]).collect();

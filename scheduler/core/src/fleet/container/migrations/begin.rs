@@ -17,7 +17,9 @@ use berth_model::change::{Answer, Change};
 use berth_model::command::Planned;
 use berth_model::event::{FleetEventKind, Subject};
 use berth_model::migration::{Copies, MigrationNumber};
-use berth_model::mobility::{Cause, Manner, Migration, MigrationBlocker, MigrationReason, Move};
+use berth_model::mobility::{
+    Cause, DiskMove, Manner, Migration, MigrationBlocker, MigrationReason, Move,
+};
 use berth_model::{
     ClusterId, ContainerId, ContainerVm, DatastoreId, Demand, FeatureLevel, Filter, Host, HostId,
     NumaNodes, Placement, PlacementRefusal, PlacementSpec, Rejection, Reservation, ReservationId,
@@ -47,20 +49,27 @@ impl Fleet {
         &mut self,
         at: ApplyContext,
         moves: &[Move],
+        disks: Option<DiskMove>,
         reason: MigrationReason,
     ) -> Answer {
-        let admitted = self.admit_moves(at, moves)?;
+        let admitted = self.admit_moves(at, moves, disks)?;
         for AdmittedMove { candidate, reservation, .. } in &admitted {
-            let leaves =
-                self.host(reservation.place.host).is_some_and(|to| to.cluster != candidate.cluster);
-            if leaves && !matches!(reason.cause, Cause::Operator | Cause::Drain) {
-                let rule = "only an operator or a drain moves a container VM to another cluster";
-                return Err(invalid("migration cause", reason.cause.name(), rule));
+            let to = self.host(reservation.place.host).map_or(candidate.cluster, |to| to.cluster);
+            if to != candidate.cluster && !matches!(reason.cause, Cause::Operator | Cause::Drain) {
+                if self.feature_level < FeatureLevel::HOST_GROUPS || reason.cause == Cause::MoveBack
+                {
+                    let rule =
+                        "only an operator or a drain moves a container VM to another cluster";
+                    return Err(invalid("migration cause", reason.cause.name(), rule));
+                }
+                if candidate.vm.spec.demand.cluster.is_some() {
+                    return Err(immovable(&candidate.vm, MigrationBlocker::PinnedToCluster));
+                }
             }
             match reason.cause {
                 Cause::Operator | Cause::Drain => {}
                 Cause::Balance | Cause::Rule | Cause::MoveBack => {
-                    if !self.allows_automatic_moves(candidate.cluster) {
+                    if ![candidate.cluster, to].iter().all(|it| self.allows_automatic_moves(*it)) {
                         return Err(immovable(&candidate.vm, MigrationBlocker::Disarmed));
                     }
                 }
@@ -113,6 +122,7 @@ impl Fleet {
         &self,
         at: ApplyContext,
         moves: &[Move],
+        disks: Option<DiskMove>,
     ) -> Result<Vec<AdmittedMove>, Rejection> {
         let named: BTreeSet<ContainerId> = moves.iter().map(|one| one.container).collect();
         if named.len() != moves.len() || !(1..=Migration::AT_ONCE_MAX).contains(&moves.len()) {
@@ -124,6 +134,14 @@ impl Fleet {
         }
         let checked = moves.iter().map(|one| self.check_single_move(at, *one));
         let mut waiting: Vec<_> = checked.collect::<Result<_, _>>()?;
+        if let Some(disks) = disks {
+            let own = waiting.iter_mut().find(|(it, ..)| it.vm.id == disks.container);
+            let Some((candidate, _, Manner::Live)) = own else {
+                return Err(invalid("migration", "cold", "only a live migration moves disks"));
+            };
+            self.check_disk_move(&candidate.vm, disks)?;
+            candidate.disk_move = Some(disks);
+        }
         let has_one_target = moves.iter().all(|one| one.to == moves[0].to);
         MigrationCandidate::link(
             &mut Vec::from_iter(waiting.iter_mut().map(|it| &mut it.0)),

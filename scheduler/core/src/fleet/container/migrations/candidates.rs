@@ -17,7 +17,7 @@ use crate::fleet::volume::mounts::datastores_of_vm;
 use berth_model::cluster::cpu::CPU_VENDOR_LABEL;
 use berth_model::container::device::DEVICES_LABEL;
 use berth_model::migration::{MIGRATES_LABEL, is_rhel_upgrade, is_upgrade};
-use berth_model::mobility::MigrationBlocker;
+use berth_model::mobility::{DiskMove, MigrationBlocker};
 use berth_model::{
     ClusterId, ContainerId, ContainerVm, DatastoreId, Demand, EndpointId, FeatureLevel, Host,
     HostId, PlacementRefusal, Rejection, Resources, RuleKind, VmState,
@@ -37,6 +37,8 @@ pub(crate) struct MigrationCandidate {
     /// the container's memory limit does not change that size.
     pub demand: Demand,
     pub(super) delta: DatastoreId,
+    /// Set if the migration is to move disks that the target host may reach.
+    pub disk_move: Option<DiskMove>,
     /// Whether all VMs that migrate together with this VM have the same target host. [`Origin`]
     /// describes this field and `brings_peers` in full.
     stays_together: bool,
@@ -86,6 +88,7 @@ impl Fleet {
             matched,
             demand,
             delta,
+            disk_move: None,
             stays_together: true,
             brings_peers: false,
         })

@@ -1,4 +1,5 @@
-//! Storage migration: disks that a live migration copies because the target host cannot reach them.
+//! Storage migration: disks that a live migration copies because the target host cannot reach them,
+//! or because a [`DiskMove`] names another datastore for them.
 //!
 //! Guarantees: during the migration, each disk is charged on both datastores. Afterwards the unused
 //! copy is deleted, but only once the source or target node has reported the outcome. If the
@@ -6,15 +7,15 @@
 //! an earlier delta disk of the same container VM awaits deletion.
 
 use super::candidates::MigrationCandidate;
-use crate::fleet::admit::{AdmissionRequest, Delta, LoadBasis};
+use crate::fleet::admit::{AdmissionRequest, Delta, LoadBasis, invalid};
 use crate::fleet::volume::mounts::datastores_of_vm;
 use crate::fleet::{ApplyContext, Fleet};
-use berth_model::migration::{Copies, MIRRORS_LABEL};
-use berth_model::mobility::{Migration, MigrationBlocker};
+use berth_model::migration::{Copies, MIRRORS_LABEL, MOVES_DISKS_LABEL};
+use berth_model::mobility::{DiskMove, Migration, MigrationBlocker};
 use berth_model::stream::ImageTransferOrder;
 use berth_model::{
-    Bytes, ContainerId, DatastoreId, Demand, DiskDemand, EndpointId, Host, JobState,
-    PlacementRefusal, Timestamp, Volume, VolumeId, VolumeJob, VolumePlace, VolumeWork,
+    Bytes, ContainerId, ContainerVm, DatastoreId, Demand, DiskDemand, EndpointId, Host, JobState,
+    PlacementRefusal, Rejection, Timestamp, Volume, VolumeId, VolumeJob, VolumePlace, VolumeWork,
 };
 use std::collections::BTreeMap;
 
@@ -40,8 +41,27 @@ pub(super) struct DiskTargets {
 }
 
 impl Fleet {
-    /// Returns `None` if the host reaches all of the VM's disks, or if the source or the target
-    /// does not support disk mirroring.
+    /// Checks that a disk move has something to move, and breaks no pin.
+    pub(crate) fn check_disk_move(
+        &self,
+        vm: &ContainerVm,
+        disks: DiskMove,
+    ) -> Result<(), Rejection> {
+        let to = self.datastore(disks.to).ok_or(Rejection::NoSuchDatastore(disks.to))?;
+        let is_there = vm.datastore == Some(to.id)
+            && (!disks.with_volumes || datastores_of_vm(vm).iter().all(|id| *id == to.id));
+        let rule = if is_there {
+            format!("the disks of {} are already on it", vm.name)
+        } else if vm.spec.demand.datastore.is_some_and(|pinned| pinned != to.id) {
+            format!("{} is pinned to another datastore; remove the pin with `berth unpin`", vm.name)
+        } else {
+            return Ok(());
+        };
+        Err(invalid("datastore", &to.name, &rule))
+    }
+
+    /// Returns `None` if no disk has to move, or if the source or the target does not support disk
+    /// mirroring.
     pub(crate) fn disk_transfer(
         &self,
         host: &Host,
@@ -50,11 +70,21 @@ impl Fleet {
         let mirrors = |host: &Host| host.facts.labels.contains_key(MIRRORS_LABEL);
         let is_unreachable = |id: &DatastoreId| !host.facts.datastores.contains_key(id);
         let is_possible = mirrors(host) && self.host(one.from).is_some_and(mirrors);
-        if !is_possible || !datastores_of_vm(&one.vm).iter().any(is_unreachable) {
+        let to = one.disk_move.map(|disks| disks.to);
+        let is_capable = is_possible && host.facts.labels.contains_key(MOVES_DISKS_LABEL);
+        if to.is_some() && !is_capable {
+            return Err(MigrationBlocker::Unlike { host: host.facts.name.clone() });
+        }
+        if !is_possible || to.is_none() && !datastores_of_vm(&one.vm).iter().any(is_unreachable) {
             return Ok(None);
         }
-        let stays = |id, why: String| self.disk_stays(host, id, why);
-        let (mut demand, delta) = (one.demand.clone(), is_unreachable(&one.delta));
+        let volumes_to = one.disk_move.filter(|disks| disks.with_volumes).map(|disks| disks.to);
+        let stays = |id, why: String| match is_unreachable(&id) {
+            true => self.disk_stays(host, id, why),
+            false => MigrationBlocker::DiskCannotMove { why },
+        };
+        let (mut demand, delta) =
+            (one.demand.clone(), to.map_or(is_unreachable(&one.delta), |to| to != one.delta));
         if delta && demand.datastore.is_some() {
             let why = "the container is pinned to that datastore; recreate it without the pin, or \
                        stop it";
@@ -73,17 +103,17 @@ impl Fleet {
         for (position, (disk, (volume, home, writes))) in
             demand.disks.iter_mut().zip(mounted).enumerate()
         {
-            if !is_unreachable(&home) {
+            if volumes_to.map_or(!is_unreachable(&home), |to| to == home) {
                 continue;
             }
             if let Some(why) = self.copy_obstacle(volume, writes) {
                 return Err(stays(home, why));
             }
             let class = self.datastore(home).map(|home| home.class.clone());
-            let class = class.filter(|class| !class.is_empty());
+            let class = class.filter(|class| !class.is_empty() && volumes_to.is_none());
             let labels: BTreeMap<_, _> =
                 class.map(|class| ("class".to_owned(), class)).into_iter().collect();
-            *disk = DiskDemand { size: volume.size, labels, datastore: None, ..disk.clone() };
+            *disk = DiskDemand { size: volume.size, labels, datastore: volumes_to, ..disk.clone() };
             volumes.push((position, volume.id));
         }
         Ok(Some(DiskTransfer { demand, delta, volumes }))
@@ -175,7 +205,8 @@ impl Fleet {
         transfer: &'a DiskTransfer,
     ) -> AdmissionRequest<'a> {
         let request = AdmissionRequest::start(&transfer.demand, None, one.delta);
-        let delta = if transfer.delta { Delta::Anywhere } else { request.delta };
+        let new = one.disk_move.map_or(Delta::Anywhere, |disks| Delta::New(disks.to));
+        let delta = if transfer.delta { new } else { request.delta };
         AdmissionRequest {
             delta,
             origin: self.origin_of(one),
@@ -203,11 +234,12 @@ impl Fleet {
     /// Whether an earlier delta disk of the container VM awaits deletion by this host, or on a
     /// datastore that this host reaches.
     fn awaits_clearing(&self, host: &Host, id: ContainerId) -> bool {
-        let mut stores = host.facts.datastores.keys();
-        self.has_leftover(host.id, id) || stores.any(|store| self.has_leftover_on(*store, id))
+        self.has_leftover(host.id, id)
+            || self.leftovers_of(id).any(|store| host.facts.datastores.contains_key(&store))
     }
 
-    /// Returns an order to copy the VM's image to `to`, if no datastore of the host has the image.
+    /// Returns an order to copy the VM's image to `to`, if no datastore of the host has the image. A
+    /// disk move needs the image on `to` itself.
     fn image_for(
         &self,
         host: &Host,
@@ -218,7 +250,11 @@ impl Fleet {
         let datastore_with_image = |host: &Host| {
             image.datastores.iter().find(|id| host.facts.datastores.contains_key(*id)).copied()
         };
-        let source = self.host(one.from).filter(|_| datastore_with_image(host).is_none())?;
+        let is_needed = match one.disk_move {
+            Some(_) => !image.datastores.contains(&to),
+            None => datastore_with_image(host).is_none(),
+        };
+        let source = self.host(one.from).filter(|_| is_needed)?;
         Some(ImageTransferOrder {
             image: image.id,
             endpoint: image.meta.endpoint,

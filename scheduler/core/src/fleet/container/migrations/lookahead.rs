@@ -4,8 +4,11 @@
 use super::candidates::MigrationCandidate;
 use crate::fleet::rules::Way;
 use crate::fleet::{ApplyContext, Fleet};
-use berth_model::mobility::{Manner, MigrationReason, Move};
-use berth_model::{ContainerId, ContainerVm, EndpointId, HostId, Rejection, Rule};
+use berth_model::mobility::{DiskMove, Manner, MigrationReason, Move};
+use berth_model::{
+    ContainerId, ContainerVm, DatastoreId, EndpointId, HostId, Rejection, Rule, VolumeId,
+    VolumeWork,
+};
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -14,9 +17,19 @@ impl Fleet {
     pub(crate) fn project_migrations(
         &mut self,
         moves: &[Move],
+        disks: Option<DiskMove>,
         why: MigrationReason,
     ) -> Result<(), Rejection> {
-        self.migrate(self.at_present(), moves, why).map(|_| ())
+        self.migrate(self.at_present(), moves, disks, why).map(|_| ())
+    }
+
+    /// Starts the move of a volume in the planner's copy of the fleet.
+    pub(crate) fn project_volume_move(
+        &mut self,
+        id: VolumeId,
+        to: DatastoreId,
+    ) -> Result<(), Rejection> {
+        self.start_volume_job(self.at_present(), id, VolumeWork::Move { to }).map(|_| ())
     }
 
     /// Applies the effect of a `DrainHost` command to the planner's copy of the fleet.
@@ -44,8 +57,16 @@ impl Fleet {
     /// Returns the fleet as it would be after the moves, if they are admitted. Ignores the
     /// migration limits.
     pub(crate) fn after_moves(&self, moves: &[Move]) -> Result<Fleet, Rejection> {
+        self.after_moves_of_disks(moves, None)
+    }
+
+    pub(crate) fn after_moves_of_disks(
+        &self,
+        moves: &[Move],
+        disks: Option<DiskMove>,
+    ) -> Result<Fleet, Rejection> {
         let at = self.at_present();
-        let admitted_moves = self.admit_moves(at, moves)?;
+        let admitted_moves = self.admit_moves(at, moves, disks)?;
         let mut fleet = self.clone();
         for admitted in admitted_moves {
             fleet.switch_to_copies(at, admitted.candidate.vm.id, &admitted.copies);

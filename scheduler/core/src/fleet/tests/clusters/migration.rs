@@ -138,15 +138,13 @@ fn migration_to_unsuitable_cluster_is_refused_with_reason() {
 }
 
 #[test]
-fn cross_cluster_migration_requires_operator_request() {
+fn move_back_and_host_drain_stay_in_the_cluster() {
     let mut cell = cell_of(&[1, 3], Storage::Shared);
     cell.run(1, 1);
-    for cause in [Cause::Balance, Cause::Rule, Cause::MoveBack] {
-        let moves = vec![Move { container: vm_id(1), to: host_id(3), manner: Live }];
-        let body = CommandBody::Migrate { moves, reason: MigrationReason::new(cause, "") };
-        let refusal = cell.apply_as_system(body).unwrap_err().to_string();
-        assert!(refusal.contains("only an operator or a drain"), "{refusal}");
-    }
+    let moves = vec![Move { container: vm_id(1), to: host_id(3), manner: Live }];
+    let body = CommandBody::Migrate { moves, reason: MigrationReason::new(Cause::MoveBack, "") };
+    let refusal = cell.apply_as_system(body).unwrap_err().to_string();
+    assert!(refusal.contains("only an operator or a drain"), "{refusal}");
     assert!(moves_for(&cell.fleet, vm_id(1), None, false).is_err());
     cell.apply_as_system(CommandBody::DrainHost { host: host_id(1) }).unwrap();
     run_mover(&mut cell);

@@ -1,7 +1,9 @@
 //! Golden tests of the stored formats of feature level 12.
 
 use super::*;
+use berth_model::cell_balancing::CellBalancing;
 use berth_model::container::disk_limits::DiskLimits;
+use berth_model::mobility::{Cause, DiskMove, MigrationReason};
 use berth_model::rolling::{HostStep, RollingOptions, RollingStep};
 use berth_model::{Admission, ChangedPart, Record, Setting};
 use berth_wire::codec::encode;
@@ -39,9 +41,22 @@ fn level_12_encodings_are_stable() {
     let all = [
         encode(&[CommandBody::DrainHosts { hosts: [host].into() }, change, start]),
         encode(&(steps, host_steps)),
+        encode(&Setting::CellBalancing(CellBalancing::DEFAULT)),
+        encode(&CommandBody::MigrateDisks {
+            moves: Vec::new(),
+            reason: MigrationReason::new(Cause::Balance, "a"),
+            disks: DiskMove { container: vm_id(1), to: store_id(2), with_volumes: true },
+        }),
         encode(&Setting::DiskLimits(DiskLimits::from_rates([Some(1), None, Some(2), Some(3)]))),
         encode(cell.fleet.extension(&Record::Cluster(CLUSTER))),
         encode(&(Admission::DomainFailure { level: text() }, ChangedPart::RollingMaintenance)),
     ];
-    expect![[r#""#]].assert_eq(&all.map(|bytes| hex(&bytes)).join("\n"));
+    expect![[r#"
+        57011001010101010101010101010101010101580110010101010101010101010101010101010101010161010161591001010101010101010101010101010101000110010101010101010101010101010101010afb100e1e0001
+        010101010202030161041001010101010101010101010101010101000001020161030161040501016101610607
+        09010150
+        5a00020161200101010101010101010101010101010101010101010101010101010101010101100202020202020202020202020202020201
+        0801010001020103
+        01070afb100e1e000000fc45420f00fc45420f0001100101010101010101010101010101010100fc45420f00000000
+        05016118"#]].assert_eq(&all.map(|bytes| hex(&bytes)).join("\n"));
 }

@@ -34,6 +34,11 @@ pub fn migration_commands() -> impl Strategy<Value = CommandBody> {
             };
             CommandBody::RollMaintenance { cluster: CLUSTER, step }
         }),
+        2 => (vm(), host(), 100..103_u8, any::<bool>()).prop_map(|(n, to, store, with_volumes)| {
+            let disks = berth_model::mobility::DiskMove { container: vm_id(n), to: store_id(store), with_volumes };
+            let CommandBody::Migrate { moves, reason } = migrate(&[(n, to)], Manner::Live) else { unreachable!() };
+            CommandBody::MigrateDisks { moves, reason, disks }
+        }),
         1 => (host(), any::<bool>(), policy).prop_map(|(n, reboot, policy)| {
             CommandBody::ShutDownHost { host: host_id(n), reboot, policy }
         }),
