@@ -15,8 +15,8 @@ use berth_model::availability::BalancingMode;
 use berth_model::cell_balancing::CellBalancing;
 use berth_model::migration::MigrationCost;
 use berth_model::{
-    Bytes, ClusterId, CommandBody, DatastoreId, Fact, HostFacts, HostId, Permille, Record, Setting,
-    Strategy, Timestamp,
+    Bytes, ClusterId, CommandBody, DatastoreId, Fact, HostFacts, HostId, Permille, Record,
+    Resources, Setting, Strategy, Timestamp,
 };
 use berth_scheduler_core::fleet::Fleet;
 use berth_scheduler_core::mobility::{Mover, Usage, plan_cell};
@@ -217,28 +217,34 @@ fn check(report: &mut BenchReport, (case, name): (&str, &'static str), value: f6
     report.check(case, name, if value <= most { Ok(detail) } else { Err(detail) });
 }
 
-/// Returns a cluster's allocated share of memory, the fuller resource of the synthetic hosts.
-fn load(fleet: &Fleet, cluster: ClusterId) -> f64 {
-    let load = fleet.load_of_cluster(cluster);
-    load.charged.memory.0 as f64 / load.limit.memory.0 as f64
+fn shares(part: Resources, all: Resources) -> [f64; 2] {
+    [part.cpu.0 as f64 / all.cpu.0 as f64, part.memory.0 as f64 / all.memory.0 as f64]
 }
 
-/// A lower bound for the moves that bring all clusters within [`GAP_MAX`]. For each final highest
-/// load, every cluster must shed its excess, and the empty cluster must be filled to within the gap.
-/// Both take the fewest moves with the largest VMs.
+/// Returns a cluster's allocated share of CPU or memory, whichever is higher.
+fn load(fleet: &Fleet, cluster: ClusterId) -> f64 {
+    let load = fleet.load_of_cluster(cluster);
+    shares(load.charged, load.limit).into_iter().fold(0.0, f64::max)
+}
+
+/// A lower bound for the moves that bring clusters of equal size within [`GAP_MAX`]. For each final
+/// highest load, every cluster must shed its excess of both resources, and the empty cluster must get
+/// within the gap in one. Each takes the fewest moves with the VMs that have most of the resource.
 fn fewest_moves(fleet: &Fleet) -> usize {
-    let sizes = |cluster| -> Vec<f64> {
-        let limit = fleet.load_of_cluster(cluster).limit.memory.0 as f64;
-        let vms = fleet.hosts_of(cluster).flat_map(|host| fleet.placed_on(host.id));
-        vms.filter_map(|vm| Some(vm.state.charged()?.1.memory.0 as f64 / limit)).collect()
-    };
     let largest_first = |mut sizes: Vec<f64>| {
         sizes.sort_by(|a, b| b.total_cmp(a));
         sizes
     };
-    let own: Vec<(f64, Vec<f64>)> =
-        fleet.clusters().map(|it| (load(fleet, it.id), largest_first(sizes(it.id)))).collect();
-    let all = largest_first(own.iter().flat_map(|(_, sizes)| sizes.clone()).collect());
+    let sizes = |cluster, resource: usize| {
+        let limit = fleet.load_of_cluster(cluster).limit;
+        let vms = fleet.hosts_of(cluster).flat_map(|host| fleet.placed_on(host.id));
+        largest_first(
+            vms.filter_map(|vm| Some(shares(vm.state.charged()?.1, limit)[resource])).collect(),
+        )
+    };
+    let own: Vec<[Vec<f64>; 2]> =
+        fleet.clusters().map(|it| [0, 1].map(|at| sizes(it.id, at))).collect();
+    let all = [0, 1].map(|at| largest_first(own.iter().flat_map(|it| it[at].clone()).collect()));
     let count = |sizes: &[f64], mut amount: f64| {
         let is_needed = |size: &&f64| {
             amount -= **size;
@@ -249,8 +255,9 @@ fn fewest_moves(fleet: &Fleet) -> usize {
     let moves = |step: u32| {
         // Each step stands for a range of loads, and takes the end of it that needs fewer moves.
         let (low, high) = (f64::from(step) / 1000.0, f64::from(step + 1) / 1000.0);
-        let shed: usize = own.iter().map(|(load, sizes)| count(sizes, load - high)).sum();
-        shed.max(count(&all, low - GAP_MAX))
+        let shed = |sizes: &Vec<f64>| count(sizes, sizes.iter().sum::<f64>() - high);
+        let shed: usize = own.iter().map(|[cpu, memory]| shed(cpu).max(shed(memory))).sum();
+        shed.max(count(&all[0], low - GAP_MAX).min(count(&all[1], low - GAP_MAX)))
     };
     (0..1000).map(moves).min().unwrap_or(0)
 }
