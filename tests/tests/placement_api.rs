@@ -73,7 +73,8 @@ impl Server {
         fetch(&format!("http://{}/{path}", self.address)).expect(path)
     }
 
-    /// Sends the requests that Schemathesis cannot generate: a WebSocket handshake and an archive.
+    /// Sends the requests that Schemathesis cannot generate: a WebSocket handshake, an archive,
+    /// and the steps of a rolling maintenance, which its earlier requests may have ended.
     fn send_other_requests(&self) {
         let send = |line: &str, rest: &str| {
             let mut stream = TcpStream::connect(self.address).expect("a connection");
@@ -90,6 +91,20 @@ impl Server {
         );
         let status = send("PUT /v1/container-vms/worker/archive?path=/etc", &body);
         assert!(status.contains(" 204 "), "{status}");
+        for (method, path, body) in [
+            ("PATCH", "", r#"{"parallel": 2}"#),
+            ("POST", "/hosts/drained", r#"{"action": "claim", "worker": "test"}"#),
+        ] {
+            let line = format!("{method} /v1/clusters/rolling/rolling-maintenance{path}");
+            let length = body.len();
+            let status = send(
+                &line,
+                &format!(
+                    "content-type: application/json\r\ncontent-length: {length}\r\n\r\n{body}"
+                ),
+            );
+            assert!(status.contains(" 200 "), "{status}");
+        }
     }
 
     /// Runs these phases of Schemathesis. No request may get a 500.

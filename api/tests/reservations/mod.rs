@@ -348,7 +348,7 @@ fn malformed_requests_are_rejected_with_error_location() {
         let head = http::request(cell.api, "HEAD", "/v1/hosts/host-1", &[], "").await;
         assert!(head.status == 200 && head.header("etag").is_some() && head.body.is_empty());
         let put = http::request(cell.api, "PUT", "/v1/hosts", &[], "").await;
-        assert_eq!((put.status, put.header("allow")), (405, Some("GET, HEAD, OPTIONS")));
+        assert_eq!((put.status, put.header("allow")), (405, Some("GET, PATCH, HEAD, OPTIONS")));
         let twice = http::get(cell.api, "/v1/hosts?limit=1&limit=2").await;
         assert_eq!(twice.status, 400);
     });

@@ -15,7 +15,7 @@ use berth_model::auth::token::JoinToken;
 use berth_model::view::{
     self, AvailabilityPatch, CapacityRequest, CertificateRequest, ClusterDrainRequest,
     ClusterRequest, DatastoreChange, DockerSettings, DrainRequest, EndpointPatch,
-    EndpointPolicyPatch, EndpointRequest, ExtendRequest, FailoverRequest, HostPatch, JoinRequest,
+    EndpointPolicyPatch, EndpointRequest, ExtendRequest, FailoverRequest, JoinRequest,
     MigrationOptions, PlacementRequest, ReplicaRequest, RevocationRequest, RuleRequest,
     ShutdownRequest, StopRequest, TokenRequest, VolumeAdoption, VolumeChange, VolumeJobRequest,
     WhatIfOptions,
@@ -32,7 +32,7 @@ fn read<T: DeserializeOwned>(body: &[u8]) -> Result<(), String> {
 }
 
 /// The body deserializer of each operation, by operation id.
-const READERS: [(&str, Reader); 48] = [
+const READERS: [(&str, Reader); 54] = [
     ("askCapacity", read::<CapacityRequest>),
     ("createCluster", read::<ClusterRequest>),
     ("createContainerVm", read::<view::ContainerVmOptions>),
@@ -50,7 +50,13 @@ const READERS: [(&str, Reader); 48] = [
     ("putEndpoint", read::<super::endpoints::PutBody>),
     ("patchEndpoint", read::<EndpointPatch>),
     ("patchDockerSettings", read::<DockerSettings>),
-    ("patchHost", read::<HostPatch>),
+    ("putDiskLimits", read::<view::DiskLimitsView>),
+    ("patchHost", read::<view::HostChange>),
+    ("patchHosts", read::<view::HostChange>),
+    ("startRollingMaintenance", read::<view::RollingRequest>),
+    ("patchRollingMaintenance", read::<view::RollingPatch>),
+    ("stepRollingHost", read::<view::RollingHostRequest>),
+    ("putCellBalancing", read::<view::CellBalancingView>),
     ("createPlacements", read::<PlacementRequest>),
     ("patchPlacement", read::<ExtendRequest>),
     ("putPolicy", read::<super::policies::PutBody>),

@@ -27,7 +27,7 @@ pub struct Host {
     /// keeps. The index is not valid for any other `Fleet` value.
     #[serde(skip)]
     pub row: u32,
-    /// Its labels are set by operators. None has the name of a label that the node reports.
+    /// Operators set these labels. None has the name of a label that the node reports.
     pub meta: Meta,
 }
 

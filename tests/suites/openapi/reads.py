@@ -33,6 +33,8 @@ def populate(http: httpx.Client, docker: str, busybox: Path) -> dict[str, Any]:
     vm = send("POST", "container-vms?wait=true", {"name": "sample", "endpoint": "default", "image": "busybox",
               "command": ["sleep", "600"], "labels": {"app": "web"}, "demand": demand, "start": True})
     send("POST", "container-vms/sample/migrate?wait=true", {})
+    send("POST", "clusters/default/rolling-maintenance", {"hosts": [vm["host"]]})
+    send("POST", "clusters/default/rolling-maintenance/cancel", None)
     send("POST", "placements", {"request": {"demand": demand}, "reserve": True})
     send("POST", "rules", {"name": "sample", "rule": {"kind": "apart", "scope": "host"}, "select": SELECT})
     send("PUT", "endpoints/default/volume-schedules/sample", {"every_minutes": 1440, "keep": 7, "select": SELECT})

@@ -21,7 +21,7 @@ use berth_model::rolling::{
 use berth_model::{Cluster, ClusterId, CommandBody, Host, HostId, HostState, Rejection, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Maximum number of drains that one call simulates in a cluster, and of those that may fail.
+/// Maximum number of drains that one call simulates in a cluster, and how many of them may fail.
 const TRIALS_MAX: usize = 16;
 const REFUSALS_MAX: usize = 4;
 /// Delay before the next trials, while hosts are active and no further host can be drained.

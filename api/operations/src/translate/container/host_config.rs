@@ -10,9 +10,13 @@ use serde_json::{Value, json};
 
 /// `HostConfig` fields that `docker inspect` copies from the create request. They never change
 /// after the container is created.
-const ECHOED: [&str; 33] = [
+const ECHOED: [&str; 37] = [
     "Annotations",
     "Binds",
+    "BlkioDeviceReadBps",
+    "BlkioDeviceReadIOps",
+    "BlkioDeviceWriteBps",
+    "BlkioDeviceWriteIOps",
     "CapAdd",
     "CapDrop",
     "ConsoleSize",

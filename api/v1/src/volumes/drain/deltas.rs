@@ -30,7 +30,7 @@ pub async fn copy_images(call: &Call, from: DatastoreId, to: Option<DatastoreId>
 }
 
 /// Starts a migration for each running container VM whose delta disk is on `from`. Returns the reasons
-/// for those that could not start, by qualified name.
+/// for refused migrations, by qualified name.
 pub async fn start_moves(
     call: &Call,
     write: &WriteRequest,
