@@ -187,13 +187,13 @@ fn check_retired_datastore(cell: &Cell, docker: &Docker) {
         std::fs::write(file, "").expect("the file is truncated");
     }
     database::await_transactions(docker, "db", transactions(docker, "db") + 20);
-    database::check_files(docker, "db");
     committed = transactions(docker, "db");
     cell.kill_hypervisors();
     docker.ok(&["wait", "db"]);
     docker.ok(&["start", "db"]);
     assert!(transactions(docker, "db") >= committed);
     database::check_transactions(docker, "db");
+    database::check_files(docker, "db");
     assert!(docker.run(&["logs", "db"]).stderr.starts_with(&log), "the log has moved too");
 }
 
