@@ -38,10 +38,11 @@ fn check_run_outlasts_failures(cell: &Cell) {
         cell.kill_scheduler(1);
         running.join().expect("the command has run")
     });
+    assert_eq!(outcome.code, Some(5), "{outcome:?}");
+    cell.await_scheduler(1);
     // A simulated VM ends with its node, so the log has the lines of two runs.
     assert_eq!(outcome.stdout.trim(), berth(cell, "logs job"), "{outcome:?}");
     assert!(outcome.stdout.ends_with("before\nafter\n"), "{outcome:?}");
-    assert_eq!(outcome.code, Some(5), "{outcome:?}");
 }
 
 fn check_lists(cell: &Cell) {

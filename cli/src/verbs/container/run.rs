@@ -17,6 +17,7 @@ use anyhow::{Context, Result, anyhow, bail};
 use berth_cli_base::progress;
 use berth_client::view::{ContainerVmOptions, NewVolumeRequest, StateView, StopRequest};
 use berth_client::{Client, ClientError, WriteOptions};
+use std::cell::Cell;
 use std::time::Duration;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -157,7 +158,15 @@ async fn run_in_foreground(client: &Client, mut request: ContainerVmOptions) -> 
 /// Starts the container VM. On failure, prints the reason and returns an exit code, such as 127 for
 /// a missing program.
 async fn start(client: &Client, id: &str) -> Option<i32> {
-    let started = client.start_container_vm(id, &WriteOptions::waiting()).await;
+    let is_repeat = Cell::new(false);
+    let request = async || {
+        // A request that lost its response may have started the container VM, which may even have exited.
+        if is_repeat.replace(true) && client.container_vm(id).await?.state != StateView::Created {
+            return Ok(());
+        }
+        client.start_container_vm(id, &WriteOptions::waiting()).await.map(drop)
+    };
+    let started = retry_unavailable(None, request).await;
     let error = with_host_reasons(started).err()?;
     progress::line(&format!("berth: the container VM was not started: {error:#}"));
     match client.container_vm(id).await.map(|vm| vm.state) {
