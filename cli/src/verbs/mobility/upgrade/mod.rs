@@ -4,6 +4,8 @@
 //! Guarantees: the command runs only for a host that this process has claimed. Commands that are
 //! running when the maintenance stops are awaited and reported.
 
+mod serial;
+
 use super::drain::POLL_INTERVAL;
 use super::rolling::patch;
 use crate::verbs::connection::Connection;
@@ -18,6 +20,7 @@ use berth_client::view::{
     RollingView,
 };
 use berth_client::{Client, ClientError, ListQuery, WriteOptions};
+use berth_model::FeatureLevel;
 use berth_model::notation::escape_line;
 use berth_model::rolling::{RollingMaintenance, RollingOptions};
 use futures_util::StreamExt as _;
@@ -74,6 +77,9 @@ struct Upgrade<'a> {
 
 pub async fn run(arguments: Arguments) -> Result<()> {
     let upgrade = Upgrade { client: arguments.connection.client()?, arguments: &arguments };
+    if upgrade.client.cell().await?.feature_level < FeatureLevel::HOST_GROUPS.0 {
+        return serial::run(&arguments).await;
+    }
     let first = if arguments.resume { upgrade.resume().await? } else { upgrade.start().await? };
     let last = upgrade.work(first).await?;
     if last.state != RollingState::Done {
@@ -125,18 +131,7 @@ impl Upgrade<'_> {
             Some(self.arguments.timeout.clamp(1, RollingOptions::SECONDS_MAX));
         request.settle_seconds = Some(self.arguments.settle);
         let response = self.client.start_rolling_maintenance(cluster, &request, OPTIONS).await;
-        // The cluster exists, so only a scheduler without the route answers 404 for all its hosts.
-        let is_old = |error: &ClientError| {
-            hosts.is_empty() && error.problem().is_some_and(|it| it.status == 404)
-        };
-        match response {
-            Err(error) if is_old(&error) => {
-                bail!(
-                    "the schedulers run an older release; upgrade them first, or use that release's berth"
-                )
-            }
-            response => response.context("the upgrade was not started"),
-        }
+        response.context("the upgrade was not started")
     }
 
     async fn resume(&self) -> Result<RollingView> {
@@ -197,7 +192,7 @@ impl Upgrade<'_> {
             }
             claimed => claimed.with_context(|| format!("cannot claim {host}"))?,
         };
-        let (action, reason) = match self.run_command(&host).await {
+        let (action, reason) = match run_command(self.arguments, &host).await {
             Ok(()) => (RollingAction::Finish, None),
             Err(error) => {
                 let reason =
@@ -212,17 +207,6 @@ impl Upgrade<'_> {
                 reported.map(drop).with_context(|| format!("cannot report the outcome for {host}"))
             }
         }
-    }
-
-    async fn run_command(&self, host: &str) -> Result<()> {
-        let (program, words) =
-            self.arguments.command.split_first().context("no command was given")?;
-        let mut command = tokio::process::Command::new(program);
-        // Redirect the command's stdout to stderr, because stdout is reserved for the result.
-        command.args(words).env(HOST_VARIABLE, host).stdout(std::io::stderr());
-        let status = command.status().await.with_context(|| format!("cannot run {program}"))?;
-        ensure!(status.success(), "{program} failed with {status}");
-        Ok(())
     }
 
     async fn report(
@@ -259,6 +243,16 @@ impl Upgrade<'_> {
             ListQuery { cluster: Some(self.arguments.cluster.clone()), ..ListQuery::default() };
         Ok(pages::all_of(query, async |query| self.client.hosts(&query).await).await?)
     }
+}
+
+async fn run_command(arguments: &Arguments, host: &str) -> Result<()> {
+    let (program, words) = arguments.command.split_first().context("no command was given")?;
+    let mut command = tokio::process::Command::new(program);
+    // Redirect the command's stdout to stderr, because stdout is reserved for the result.
+    command.args(words).env(HOST_VARIABLE, host).stdout(std::io::stderr());
+    let status = command.status().await.with_context(|| format!("cannot run {program}"))?;
+    ensure!(status.success(), "{program} failed with {status}");
+    Ok(())
 }
 
 fn report_changes(before: &RollingView, now: &RollingView) {
