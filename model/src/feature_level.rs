@@ -98,7 +98,8 @@ impl FeatureLevel {
     pub const EXTENSIONS: FeatureLevel = FeatureLevel(11);
     /// From this level, one command drains or changes several hosts, operators can label hosts,
     /// admission control can tolerate the loss of a fault domain, clusters have rolling maintenance,
-    /// endpoints have disk limits, delta disks move between datastores, and balancing crosses clusters.
+    /// endpoints have disk limits, disks move between datastores with or without a running VM, and balancing
+    /// crosses clusters.
     pub const HOST_GROUPS: FeatureLevel = FeatureLevel(12);
     /// The highest level that this build supports. It rises with each change that adds or alters a
     /// command, so a release may raise it by more than one.

@@ -15,6 +15,7 @@ pub mod cluster;
 pub mod command;
 mod compat;
 pub mod container;
+pub mod disk_copy;
 pub mod docker_event;
 pub mod endpoint;
 pub mod endpoint_policy;

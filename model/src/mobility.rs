@@ -25,11 +25,12 @@ pub struct Move {
 pub enum Manner {
     /// The container VM keeps running.
     Live,
-    /// The container VM is stopped, and started on the target.
+    /// The container VM is stopped, and started on the target. Of a container VM that is not running, only
+    /// the disks move.
     Cold,
 }
 
-/// A request that a live migration takes a container VM's disks to one datastore.
+/// A request that a migration takes a container VM's disks to one datastore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskMove {
     pub container: ContainerId,

@@ -120,8 +120,9 @@ fn migration_moves_local_disks_and_leaves_no_files_behind() {
     let log = docker.run(&["logs", "counter"]).stdout;
     assert!(log.lines().enumerate().all(|(number, line)| line == number.to_string()), "{log}");
     assert_eq!(fs::read_to_string(&followed).expect("the client's output file"), log);
-    assert_eq!(docker.run(&["start", "-a", "counter"]).stdout, log);
+    scenario.check_offline_moves([home, other], &disks[other_index], &log);
     scenario.check_volume_only_migration(home, other, &log);
+    scenario.check_image_reader(other);
 }
 
 impl Scenario {
@@ -172,8 +173,89 @@ impl Scenario {
         assert_eq!(self.cell.hypervisors(), own);
     }
 
+    /// Moves the stopped container's disks to `other`, and its volume back. No host reaches both datastores.
+    fn check_offline_moves(&self, [home, other]: [&str; 2], target: &Tmpfs, log: &str) {
+        let (docker, local) = (self.cell.docker(1), format!("{other}-local"));
+        let ended =
+            |number| self.await_migration(number, "it ends", |one| !one["ended_at_ms"].is_null());
+        self.ask(&["host", "undrain", other]);
+        self.ask(&["ha", "set", "default", "--migration-bandwidth", "1m"]);
+
+        claim(
+            "a start cancels the move of a stopped container's disks, which docker cp must await",
+        );
+        let number = self.start_slow_migration(other);
+        let refused = docker.run(&["cp", "counter:/count", "-"]);
+        assert!(refused.stderr.contains("migrat"), "{refused:?}");
+        assert_eq!(docker.run(&["start", "-a", "counter"]).stdout, log);
+        assert_eq!(ended(number)["state"], "cancelled");
+        self.await_no_files_on(other);
+
+        claim("the move of a stopped container's disks fails if the target datastore fills");
+        let number = self.start_slow_migration(other);
+        target.shrink_to_free_mib(3);
+        assert_eq!(ended(number)["why"], "the target's datastore is full");
+        target.grow_to_mib(ROOMY_MIB);
+        self.await_no_files_on(other);
+
+        claim("the move completes although the scheduler and both nodes are killed");
+        self.ask(&["ha", "set", "default", "--migration-bandwidth", "4m"]);
+        wait::until(TIMEOUT, "the target is reported to have free space again", || {
+            let view = self.ask(&["get", "datastore", &local]);
+            if view["free_bytes"].as_u64() > Some(1 << 30) { Ok(()) } else { Err(view.to_string()) }
+        });
+        let number = self.start_slow_migration(other);
+        self.cell.kill_processes(&["node", "scheduler"]);
+        self.cell.await_scheduler(1);
+        if ended(number)["state"] != "moved" {
+            // A node that returns late counts as lost, which cancels the move.
+            assert_eq!(ended(number)["state"], "cancelled");
+            assert_eq!(ended(self.start_slow_migration(other))["state"], "moved");
+        }
+        self.await_no_files_on(home);
+        assert_eq!(docker.run(&["logs", "counter"]).stdout, log.repeat(2));
+        assert_eq!(docker.run(&["start", "-a", "counter"]).stdout, log);
+
+        claim("an unused volume moves between datastores that no single host reaches");
+        self.ask(&["ha", "set", "default", "--migration-bandwidth", "unlimited"]);
+        docker.ok(&["rm", "counter"]);
+        command_line::ok(
+            &self.cell,
+            1,
+            &["volume", "move", "data", "--to", &format!("{home}-local")],
+        );
+        self.await_no_files_on(other);
+    }
+
+    /// Needs a shared datastore that lacks the image, and `host` as the only one whose local datastore is in service.
+    fn check_image_reader(&self, host: &str) {
+        claim("a datastore drain migrates a container that only reads its image there");
+        let (docker, local) = (self.cell.docker(1), format!("{host}-local"));
+        docker.ok(&["kill", "next"]);
+        docker.ok(&["wait", "next"]);
+        docker.ok(&["start", "next"]);
+        assert_eq!(host_of(&self.cell, "next"), host);
+        command_line::ok(&self.cell, 1, &["datastore", "drain", &local, "--to", "shared"]);
+        assert_ne!(host_of(&self.cell, "next"), host);
+        assert_eq!(self.ask(&["get", "volume", "data"])["datastore"], "shared");
+    }
+
+    fn await_no_files_on(&self, host: &str) {
+        wait::until(TIMEOUT, "the datastore has none of the container's files", || {
+            let left = ["containers", "volumes"]
+                .map(|folder| files_below(&self.local(host).join(folder)))
+                .concat();
+            let volume = self.ask(&["get", "volume", "data"]);
+            if left.is_empty() && volume["job"]["kind"] != "clear" {
+                Ok(())
+            } else {
+                Err(format!("{left:?} {volume}"))
+            }
+        });
+    }
+
     /// Migrates a container whose only disk on a local datastore is a volume. Must be called after
-    /// the container that runs `SCRIPT` has stopped.
+    /// the container that runs `SCRIPT` was removed.
     fn check_volume_only_migration(&self, home: &str, other: &str, counted: &str) {
         claim("a local volume is migrated even if the delta disk is on a shared datastore");
         let (docker, shared) = (self.cell.docker(1), self.cell.datastore("shared"));
@@ -183,9 +265,7 @@ impl Scenario {
             let view = self.ask(&["get", "datastore", "shared"]);
             if view["hosts"][1].is_null() { Err(view.to_string()) } else { Ok(()) }
         });
-        self.ask(&["host", "undrain", other]);
         command_line::ok(&self.cell, 1, &["datastore", "maintenance", &format!("{home}-local")]);
-        docker.ok(&["rm", "counter"]);
         let script = "while :; do date > /data/now; sync; sleep 0.05; done";
         docker.ok(&[
             "run",

@@ -110,6 +110,12 @@ fn tenants_are_isolated_and_database_migrates_between_clusters() {
     berth(&["cluster", "drain", "west", "--move-pinned"]);
     assert_eq!(red.cluster_of("shop-db-1"), "east");
     berth(&["cluster", "undrain", "west"]);
+    assert_eq!(blue.docker.ok(&["start", "shop-client-1"]), "shop-client-1");
+    assert_eq!(
+        blue.cluster_of("shop-client-1"),
+        "east",
+        "the drain moved the stopped container too"
+    );
     clients.iter().for_each(Counter::await_more);
     let tallies: Vec<_> = clients.into_iter().map(|client| client.tally()).collect();
     for tally in &tallies {

@@ -153,7 +153,9 @@ fn database_under_load_is_backed_up_and_restored() {
 
 /// Needs the running database `db` on the volume `late`.
 fn check_retired_datastore(cell: &Cell, docker: &Docker) {
-    claim("a database under load moves to a named datastore, and is drained off it again");
+    claim(
+        "a database under load moves to a named datastore, and is drained off it with a stopped container",
+    );
     database::put_under_load(docker, "db");
     database::await_transactions(docker, "db", transactions(docker, "db") + 20);
     let (mut committed, log) = (transactions(docker, "db"), docker.run(&["logs", "db"]).stderr);
@@ -167,6 +169,8 @@ fn check_retired_datastore(cell: &Cell, docker: &Docker) {
         [delta(), volume(cell, "late")["datastore"].as_str().expect("a name").to_owned()],
         [local; 2]
     );
+    docker.ok(&["run", "--name", "idle", "postgres", "sh", "-c", "echo run >> /runs; cat /runs"]);
+    command_line::ok(cell, 1, &["migrate", "idle", "--datastore", local]);
     await_job(cell, "late");
     database::await_transactions(docker, "db", committed + 20);
     command_line::ok(cell, 1, &["datastore", "drain", local, "--to", "shared"]);
@@ -195,6 +199,7 @@ fn check_retired_datastore(cell: &Cell, docker: &Docker) {
     database::check_transactions(docker, "db");
     database::check_files(docker, "db");
     assert!(docker.run(&["logs", "db"]).stderr.starts_with(&log), "the log has moved too");
+    assert_eq!(docker.ok(&["start", "-a", "idle"]), "run\nrun");
 }
 
 #[test]
@@ -305,7 +310,7 @@ fn check_cancelled_move(cell: &Cell, docker: &Docker) {
 }
 
 fn check_datastore_drain(cell: &Cell, docker: &Docker) {
-    claim("a datastore drain moves idle volumes with their snapshots and lists the rest");
+    claim("a datastore drain moves volumes with their snapshots, also one that is being written");
     let set = ["volume-store", "set", "local", "--endpoint", "default", "--datastore", "h1-local"];
     command_line::ok(cell, 1, &set);
     for name in ["rests", "held"] {
@@ -318,26 +323,29 @@ fn check_datastore_drain(cell: &Cell, docker: &Docker) {
     run("echo first > /data/file");
     job(cell, &["snapshot", "rests", "one"]);
     run("echo second > /data/file");
-    docker.ok(&["run", "-d", "--name", "user", "-v", "held:/data", "busybox", "sleep", "1000"]);
+    docker.ok(&["run", "-d", "--name", "busy", "-v", "held:/data", "busybox", "sh", "-c", COUNT]);
+    await_counter(docker, 1);
+    docker.ok(&["exec", "busy", "sh", "-c", "echo first > /data/file"]);
     job(cell, &["snapshot", "held", "two"]);
+    docker.ok(&["exec", "busy", "sh", "-c", "echo second > /data/file"]);
 
-    let drain = ["datastore", "drain", "h1-local", "--to", "shared"];
-    let left = command_line::run(cell, 1, &drain);
-    let reason =
-        "its snapshots two can move only while no container uses it; stop user and drain again";
-    let output = format!("{}{}", left.stdout, left.stderr);
-    assert!(left.code != Some(0) && output.contains(reason), "{left:?}");
-    assert_eq!(volume(cell, "held")["datastore"], "h1-local");
+    command_line::ok(cell, 1, &["datastore", "drain", "h1-local", "--to", "shared"]);
     assert_eq!(volume(cell, "rests")["datastore"], "shared");
     assert_eq!(snapshots(cell, "rests"), ["one"]);
     assert_eq!(run("cat /data/file"), "second");
     job(cell, &["restore", "rests", "--snapshot", "one"]);
     assert_eq!(run("cat /data/file"), "first");
 
-    claim("a second drain moves the remaining volume once it is unused");
-    docker.ok(&["rm", "-f", "user"]);
-    command_line::ok(cell, 1, &drain);
+    claim("the volume that moved in use has every write, and its snapshot can be restored");
     assert_eq!(volume(cell, "held")["datastore"], "shared");
+    check_after_a_power_cut(cell, docker);
+    assert_eq!(docker.ok(&["exec", "busy", "cat", "/data/file"]), "second");
+    docker.ok(&["rm", "-f", "busy"]);
+    job(cell, &["restore", "held", "--snapshot", "two"]);
+    assert_eq!(
+        docker.ok(&["run", "--rm", "-v", "held:/data", "busybox", "cat", "/data/file"]),
+        "first"
+    );
 }
 
 /// Checks a snapshot schedule. The first snapshot is taken immediately, and later snapshots every

@@ -30,6 +30,8 @@ pub mod keepalive;
 #[cfg(feature = "tls")]
 pub mod link;
 #[cfg(feature = "tls")]
+pub mod pacer;
+#[cfg(feature = "tls")]
 pub mod pki;
 #[cfg(feature = "tls")]
 pub mod presence;

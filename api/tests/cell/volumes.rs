@@ -72,10 +72,15 @@ pub fn reply_to(
             Vec::new()
         }
         VolumeStreamRequest::Find => vec![encode_output(&Vec::<Volume>::new())],
-        VolumeStreamRequest::Work { volume, holder: _ } => {
+        VolumeStreamRequest::Work { volume, .. }
+        | VolumeStreamRequest::LimitedWork { volume, .. } => {
             vec![encode_output(&finish_job(&volume))]
         }
     }
+}
+
+pub fn no_containers() -> Vec<FromNode> {
+    vec![encode_output(&Vec::<berth_model::ContainerId>::new())]
 }
 
 /// Returns a fixed list of volume backups, for any endpoint and any volume store.

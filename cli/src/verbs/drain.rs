@@ -12,7 +12,7 @@ use berth_client::{Client, WriteOptions};
 
 /// Stop new placements on a datastore, and move its contents elsewhere.
 ///
-/// Moves volumes, images, and the delta disks of running container VMs.
+/// Moves volumes, images, and delta disks. Migrates the container VMs that use them.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
     berth datastore drain old-nfs --to shared")]
@@ -61,13 +61,14 @@ async fn drain(
     format: Format,
 ) -> Result<DrainView> {
     let request = DrainRequest { to };
-    let disks = |view: &DrainView| view.volumes.len() + view.container_vms.len();
+    let disks =
+        |view: &DrainView| view.volumes.len() + view.container_vms.len() + view.image_readers.len();
     loop {
         let response = client.drain_datastore(datastore, &request, &WriteOptions::NONE).await;
         let initial = with_host_reasons(response)
             .with_context(|| format!("`{datastore}` was not drained"))?;
         wait_for_moves(client, &initial.volumes, format).await;
-        for disk in &initial.delta_disks {
+        for disk in initial.delta_disks.iter().chain(&initial.image_readers) {
             let Some(number) = disk.migration else { continue };
             progress::line(&format!("{}: migrating", disk.container_vm));
             await_end(client, number).await?;
@@ -99,9 +100,12 @@ async fn wait_for_moves(client: &Client, volumes: &[DrainedVolumeView], format: 
 /// (`initial`) into the final drain status. The API reports these reasons only in that first
 /// response.
 fn with_reasons(mut remaining: DrainView, initial: &DrainView) -> DrainView {
-    for disk in &mut remaining.delta_disks {
-        let before =
-            initial.delta_disks.iter().find(|before| before.container_vm == disk.container_vm);
+    for disk in remaining.delta_disks.iter_mut().chain(&mut remaining.image_readers) {
+        let before = initial
+            .delta_disks
+            .iter()
+            .chain(&initial.image_readers)
+            .find(|before| before.container_vm == disk.container_vm);
         disk.stays = before.and_then(|before| before.stays.clone()).or(disk.stays.take());
     }
     for volume in remaining.volumes.iter_mut().filter(|volume| volume.to.is_none()) {
@@ -132,11 +136,19 @@ fn rows(remaining: &DrainView) -> Vec<Vec<String>> {
             disk.and_then(|disk| disk.stays.as_deref()).unwrap_or("its delta disk has not moved"),
         )
     });
+    let readers = remaining.image_readers.iter().map(|reader| {
+        let why = reader.stays.as_deref().map(|why| format!(": {why}")).unwrap_or_default();
+        row(
+            "container VM",
+            &reader.container_vm,
+            &format!("it reads its image here until it migrates or restarts{why}"),
+        )
+    });
     let images =
         remaining.images.iter().map(|name| row("image", name, "no other datastore has it"));
     let unknown = remaining.unknown.iter();
     let unknown = unknown.map(|path| row("files", path, "the files belong to no known volume"));
-    volumes.chain(vms).chain(images).chain(unknown).collect()
+    volumes.chain(vms).chain(readers).chain(images).chain(unknown).collect()
 }
 
 #[cfg(test)]
@@ -160,6 +172,7 @@ mod tests {
             ],
             container_vms: vec!["default/db".to_owned()],
             delta_disks: Vec::new(),
+            image_readers: Vec::new(),
             images: vec!["busybox:latest".to_owned()],
             unknown: vec!["volumes/main/volume-1".to_owned()],
         };

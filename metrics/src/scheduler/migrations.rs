@@ -11,6 +11,8 @@ use prometheus::{
 #[derive(Clone, Debug)]
 pub struct MigrationMetrics {
     proposals: IntCounterVec,
+    balancing_moves: IntCounterVec,
+    copied_bytes: IntCounter,
     ended: IntCounterVec,
     open: IntGauge,
     drains: IntGauge,
@@ -34,6 +36,19 @@ impl MigrationMetrics {
                      such as `drain` or `balance`. `outcome` is `taken` (accepted) or `refused`.",
                 ),
                 &["cause", "outcome"],
+            )?,
+            balancing_moves: IntCounterVec::new(
+                Opts::new(
+                    "berth_scheduler_balancing_moves_total",
+                    "Moves that automatic balancing or the repair of a rule started. `scope` is `hosts` \
+                     (within a cluster), `clusters` or `datastores`.",
+                ),
+                &["scope"],
+            )?,
+            copied_bytes: IntCounter::new(
+                "berth_scheduler_cold_migration_copied_bytes_total",
+                "Bytes of disks that successful cold migrations copied, including the disks of stopped \
+                 container VMs.",
             )?,
             ended: IntCounterVec::new(
                 Opts::new(
@@ -70,7 +85,7 @@ impl MigrationMetrics {
                 "Usage reports from hosts that were dropped because the queue was full.",
             )?,
         };
-        for counters in [&metrics.proposals, &metrics.ended] {
+        for counters in [&metrics.proposals, &metrics.balancing_moves, &metrics.ended] {
             crate::register(registry, counters.clone())?;
         }
         for gauge in [&metrics.open, &metrics.drains] {
@@ -79,12 +94,15 @@ impl MigrationMetrics {
         for histogram in [&metrics.seconds, &metrics.downtime_seconds] {
             crate::register(registry, histogram.clone())?;
         }
-        for counter in [&metrics.sent_bytes, &metrics.usage_dropped] {
+        for counter in [&metrics.copied_bytes, &metrics.sent_bytes, &metrics.usage_dropped] {
             crate::register(registry, counter.clone())?;
         }
         // Create these series at 0, so that dashboards have data before the first migration.
         for outcome in ["moved", "failed", "cancelled"] {
             metrics.ended.with_label_values(&["live", "operator", outcome]);
+        }
+        for scope in ["hosts", "clusters", "datastores"] {
+            metrics.balancing_moves.with_label_values(&[scope]);
         }
         Ok(metrics)
     }
@@ -93,6 +111,14 @@ impl MigrationMetrics {
         self.proposals
             .with_label_values(&[cause, if is_accepted { "taken" } else { "refused" }])
             .inc();
+    }
+
+    pub fn balanced(&self, scope: &str) {
+        self.balancing_moves.with_label_values(&[scope]).inc();
+    }
+
+    pub fn copied(&self, bytes: u64) {
+        self.copied_bytes.inc_by(bytes);
     }
 
     pub fn ended(&self, mode: &str, cause: &str, outcome: &str) {

@@ -103,6 +103,7 @@ impl CommandBody {
             CommandBody::ChangeHosts { .. } => "change_hosts",
             CommandBody::RollMaintenance { .. } => "roll_maintenance",
             CommandBody::MigrateDisks { .. } => "migrate_disks",
+            CommandBody::ReportDiskCopy(_) => "report_disk_copy",
         }
     }
 
@@ -182,6 +183,7 @@ impl CommandBody {
             | CommandBody::VolumeGone { .. }
             | CommandBody::SetDatastoreMaintenance { .. }
             | CommandBody::TellVolumeJob { .. }
+            | CommandBody::ReportDiskCopy(_)
             | CommandBody::ForgetDatastore { .. }
             | CommandBody::RemoveNetwork { .. }
             | CommandBody::DisconnectContainer { .. }
@@ -215,6 +217,7 @@ impl CommandBody {
                 | CommandBody::ChangeHosts { .. }
                 | CommandBody::RollMaintenance { .. }
                 | CommandBody::MigrateDisks { .. }
+                | CommandBody::ReportDiskCopy(_)
         ) {
             return FeatureLevel::HOST_GROUPS;
         }

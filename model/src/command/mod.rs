@@ -550,6 +550,8 @@ pub enum CommandBody {
         reason: MigrationReason,
         disks: crate::mobility::DiskMove,
     },
+    /// Records the progress or the result of an offline disk copy.
+    ReportDiskCopy(crate::disk_copy::DiskCopyReport),
 }
 
 impl CommandBody {

@@ -4,6 +4,7 @@ use super::PROTOCOL_MIN;
 use crate::assignment::RunOrder;
 use crate::container::exec::ExecSpec;
 use crate::container::guest_operation::GuestOperation;
+use crate::disk_copy::DiskCopy;
 use crate::ids::{
     ContainerId, DatastoreId, EndpointId, Epoch, ExecId, HostId, ImageId, NetworkId, VolumeId,
 };
@@ -11,7 +12,7 @@ use crate::image::registry::{
     Credentials, PullOrder, PullSelector, PushOrder, Repository, SearchOrder,
 };
 use crate::migration::MigrationNumber;
-use crate::units::Timestamp;
+use crate::units::{Bytes, Timestamp};
 use crate::volume::Volume;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -179,6 +180,19 @@ pub enum StreamRequest {
         offset: u64,
         until: Option<Timestamp>,
     },
+    /// Reads a disk that no VM writes, and keeps writers out meanwhile. The node sends the size as
+    /// `Progress`, waits for `Eof`, and then sends each encoded [`crate::disk_copy::FileChunk`] as
+    /// `Output`.
+    SendDisk(Box<DiskCopy>),
+    /// Stores a disk. The node ends the stream at once if it has the copy. Otherwise it sends
+    /// `Progress`, takes the chunks as `Data` up to `Eof`, and sends `End` once the copy is durable.
+    ReceiveDisk(Box<DiskCopy>),
+    /// Asks which of these running container VMs read their base disk from the datastore. Answered with
+    /// an encoded `Vec<ContainerId>` as `Output`.
+    BaseDiskReaders {
+        datastore: DatastoreId,
+        containers: Vec<ContainerId>,
+    },
 }
 
 impl StreamRequest {
@@ -187,7 +201,9 @@ impl StreamRequest {
         match self {
             StreamRequest::Attach { .. } => "attach",
             StreamRequest::Logs { .. } | StreamRequest::LogsFrom { .. } => "logs",
-            StreamRequest::HandOver { .. } => "migration",
+            StreamRequest::HandOver { .. }
+            | StreamRequest::SendDisk(_)
+            | StreamRequest::ReceiveDisk(_) => "migration",
             StreamRequest::LoadImages { .. } => "load",
             StreamRequest::Signal { .. } => "signal",
             StreamRequest::Resize { .. } => "resize",
@@ -199,7 +215,7 @@ impl StreamRequest {
             StreamRequest::AwaitFrozen { .. } => "freeze",
             StreamRequest::AwaitNics { .. } => "nics",
             StreamRequest::Health { .. } => "health",
-            StreamRequest::DiskUse { .. } => "disk_use",
+            StreamRequest::DiskUse { .. } | StreamRequest::BaseDiskReaders { .. } => "disk_use",
             StreamRequest::SaveImages { .. } => "save",
             StreamRequest::PullImages(_) => "pull",
             StreamRequest::PushImage(_) => "push",
@@ -216,6 +232,10 @@ impl StreamRequest {
     /// Returns the first protocol version that supports this request.
     pub const fn since(&self) -> u16 {
         match self {
+            StreamRequest::SendDisk(_)
+            | StreamRequest::ReceiveDisk(_)
+            | StreamRequest::BaseDiskReaders { .. }
+            | StreamRequest::Volumes { ask: VolumeStreamRequest::LimitedWork { .. }, .. } => 8,
             StreamRequest::Errand { errand: operation, .. }
             | StreamRequest::Visit { errand: operation, .. }
                 if operation.is_offline_copy() =>
@@ -274,6 +294,8 @@ pub enum VolumeStreamRequest {
     /// the request is repeated. Answered with [`super::FromNode::Progress`] frames, the encoded
     /// [`crate::JobReport`] as `Output`, and `End`. Closing the stream stops the job.
     Work { volume: Box<Volume>, holder: Option<(ContainerId, Epoch)> },
+    /// Like `Work`, but a move copies at most `bandwidth` bytes per second.
+    LimitedWork { volume: Box<Volume>, holder: Option<(ContainerId, Epoch)>, bandwidth: Bytes },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -75,9 +75,11 @@ pub struct ClusterDrainView {
     pub draining: bool,
     /// The container VMs that still run in the cluster.
     pub left: Vec<super::LeavingView>,
-    /// The number of stopped containers whose disks no other cluster reaches. A drain does not move
-    /// them.
+    /// The number of stopped containers whose disks no other cluster reaches.
     pub stopped: u32,
+    /// The stopped container VMs, unused volumes and images that only this cluster can reach.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub stored: Vec<super::LeavingStorageView>,
 }
 
 /// Why a container VM is in its cluster, and which clusters could take it now.

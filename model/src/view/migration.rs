@@ -48,7 +48,7 @@ pub struct MigrationView {
     /// For a completed live migration: how long the guest was paused.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub downtime_ms: Option<u64>,
-    /// For a completed live migration: the amount of memory transferred.
+    /// For a completed migration: the amount of memory (live) or disk data (cold) transferred.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sent_bytes: Option<u64>,
     /// Memory and disk data still to transfer. Present for a migration in progress, after its first
@@ -99,7 +99,7 @@ pub struct HostDrainView {
     pub placements: Vec<String>,
 }
 
-/// The stored objects that no other host or cluster can reach. A drain does not move them.
+/// The stored objects that no other host or cluster can reach. Only the drain of a cluster moves them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[non_exhaustive]
 pub struct StrandedView {
@@ -126,6 +126,18 @@ pub struct LeavingView {
     pub to: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub manner: Option<Manner>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub why: Option<String>,
+}
+
+/// A stored object that a cluster's drain has yet to move.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct LeavingStorageView {
+    /// `container-vm` (the disks of a stopped container VM), `volume` or `image`.
+    pub kind: String,
+    /// The object, as `endpoint/name`.
+    pub name: String,
+    pub state: LeavingState,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub why: Option<String>,
 }
@@ -214,6 +226,9 @@ pub struct MigrationOptions {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
     pub datastore: Option<String>,
+    /// Migrate cold if a live migration is refused.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allow_cold: bool,
 }
 
 /// The drains of several hosts.

@@ -92,8 +92,8 @@ pub use incident::{
     CasualtyView, EvidenceView, IncidentView, LeftRunView, LossView, MilestoneView,
 };
 pub use migration::{
-    AdviceView, HostDrainView, HostDrainsView, ImbalanceView, LeavingState, LeavingView,
-    MigrationOptions, MigrationRequest, MigrationView, MigrationsView, ProposalView,
+    AdviceView, HostDrainView, HostDrainsView, ImbalanceView, LeavingState, LeavingStorageView,
+    LeavingView, MigrationOptions, MigrationRequest, MigrationView, MigrationsView, ProposalView,
     ProposedMoveView, ShutdownRequest, StrandedItemView, StrandedView,
 };
 pub use monitoring::{

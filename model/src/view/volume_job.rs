@@ -157,6 +157,9 @@ pub struct DrainView {
     /// The state of each of these delta disks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub delta_disks: Vec<DrainedDeltaView>,
+    /// Running container VMs whose delta disk is elsewhere, but which read their image from the datastore.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub image_readers: Vec<DrainedDeltaView>,
     /// Images that are on no other datastore.
     pub images: Vec<String>,
     /// Folders of volumes that are unknown to the cell. `POST /v1/volumes` can adopt those volumes.

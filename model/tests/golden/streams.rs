@@ -4,6 +4,7 @@ use super::{
     CONTAINER, DATASTORE, ENDPOINT, IMAGE, VOLUME, check, networks, order, process, volumes,
 };
 use berth_model::container::guest_operation::GuestOperation;
+use berth_model::disk_copy::{DiskCopy, StoredDisk};
 use berth_model::guest::StartFailure;
 use berth_model::image::registry::{
     Credentials, Distribution, FoundRepository, LayerStep, Platform, PullOrder, PullSelector,
@@ -48,6 +49,9 @@ pub(super) fn spec() -> ExecSpec {
 #[test]
 fn stream_request_encoding_is_stable() {
     let (container, datastore, endpoint, epoch) = (CONTAINER, DATASTORE, ENDPOINT, Epoch(1));
+    let [place, _] = volumes::places();
+    let copy =
+        |disk| Box::new(DiskCopy { disk, from: datastore, to: datastore, token: "t".to_owned() });
     let pull = PullOrder {
         datastore,
         endpoint,
@@ -141,6 +145,9 @@ fn stream_request_encoding_is_stable() {
             },
         },
         StreamRequest::LogsFrom { container, datastore, epoch, offset: 2, until: None },
+        StreamRequest::SendDisk(copy(StoredDisk::Delta { container, size: Bytes(1) })),
+        StreamRequest::ReceiveDisk(copy(StoredDisk::Volume(Box::new(volumes::volume(place))))),
+        StreamRequest::BaseDiskReaders { datastore, containers: vec![container] },
     ];
     check(
         &requests,
@@ -184,7 +191,8 @@ fn volume_stream_request_encoding_is_stable() {
         VolumeStreamRequest::Sizes(vec![VOLUME]),
         VolumeStreamRequest::Remove { volume: VOLUME, epoch: Epoch(1) },
         VolumeStreamRequest::Find,
-        VolumeStreamRequest::Work { volume, holder: Some((CONTAINER, Epoch(3))) },
+        VolumeStreamRequest::Work { volume: volume.clone(), holder: Some((CONTAINER, Epoch(3))) },
+        VolumeStreamRequest::LimitedWork { volume, holder: None, bandwidth: Bytes(2) },
     ];
     check(
         &requests,

@@ -21,6 +21,15 @@ pub const PIECE: u64 = 4 << 20;
 /// error is a [`MonitorError::Refused`] with this command name.
 pub const MIRROR: &str = "blockdev-mirror";
 
+#[derive(Clone, Copy, Debug, Default)]
+pub struct MirrorOptions {
+    /// The target is a plain copy of the disk's file, made while no snapshot was taken or deleted. The
+    /// mirror keeps its snapshots.
+    pub keeps_snapshots: bool,
+    /// Limit in bytes per second.
+    pub bandwidth: Option<Bytes>,
+}
+
 /// A volume's disk that is open in a process: the VM that mounts it, or a storage daemon. No other
 /// process opens the disk in the meantime.
 #[async_trait::async_trait]
@@ -57,6 +66,16 @@ pub trait OpenDisk: Send + Sync {
         target: &Path,
         on_progress: &(dyn Fn(Bytes, Bytes) + Send + Sync),
     ) -> Result<(), LaunchError>;
+
+    /// Like [`OpenDisk::mirror`], with options.
+    async fn mirror_with(
+        &self,
+        target: &Path,
+        _options: MirrorOptions,
+        on_progress: &(dyn Fn(Bytes, Bytes) + Send + Sync),
+    ) -> Result<(), LaunchError> {
+        self.mirror(target, on_progress).await
+    }
 
     /// Pauses the guest, if there is one, so that the copy started by [`OpenDisk::mirror`] can
     /// complete. On success, both the original disk and the copy contain every write. Fails if they

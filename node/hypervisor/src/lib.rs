@@ -25,7 +25,7 @@ pub mod simulated;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 
-pub use disk::{DiskExport, MIRROR, OpenDisk, PIECE};
+pub use disk::{DiskExport, MIRROR, MirrorOptions, OpenDisk, PIECE};
 pub use mobility::{CopiedDisk, IncomingVm, Migratable, Mirroring};
 pub use plan::{CONSOLE_FILE, DISK_FILE, Deadlines, LaunchPlan, VolumeDisk, machine_name};
 
@@ -136,6 +136,23 @@ pub trait Hypervisor: Send + Sync + 'static {
     /// [`LaunchError::DiskInUse`] if a VM has the disk open. A handle that is dropped without
     /// `close` is closed shortly afterwards.
     async fn open(&self, disk: &VolumeDisk) -> Result<Box<dyn OpenDisk>, LaunchError>;
+
+    /// Returns the file on which the delta disks of this size are based, if they have one.
+    fn delta_backing(&self, _datastore: &Path, _size: Bytes) -> Option<PathBuf> {
+        None
+    }
+
+    /// Bases a delta disk that was copied to `datastore` on that datastore's backing file, without changing
+    /// its contents. `old_backing` is a copy of the source's [`Hypervisor::delta_backing`].
+    async fn rebase_delta(
+        &self,
+        _datastore: &Path,
+        _delta: &Path,
+        _old_backing: &Path,
+        _size: Bytes,
+    ) -> Result<(), LaunchError> {
+        Ok(())
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

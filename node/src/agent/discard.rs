@@ -11,7 +11,7 @@ use super::Agent;
 use crate::assignment_diff::LocalVm;
 use crate::output;
 use actix::{ActorFutureExt as _, AsyncContext as _, Context, WrapFuture as _};
-use berth_model::{ContainerId, DatastoreId, Fact};
+use berth_model::{ContainerId, DatastoreId, Fact, Want};
 use berth_node_datastore::Datastore;
 use std::fs;
 use std::io;
@@ -57,6 +57,25 @@ pub fn sweep(datastore: &Datastore) -> io::Result<usize> {
 }
 
 impl Agent {
+    /// Makes the agent discard a container again if its order now names another datastore. That happens when
+    /// a container is removed right after its disk has moved.
+    pub(super) fn forget_other_discards(&mut self) {
+        let (local, assignment) = (&mut self.local, self.assignment.as_deref());
+        self.discarded_from.retain(|container, datastore| match local.get(container) {
+            Some(LocalVm::Discarding) => true,
+            Some(LocalVm::Discarded { .. }) => {
+                let order = assignment.and_then(|it| it.vms.get(container));
+                let is_other =
+                    order.is_some_and(|it| it.want == Want::Discard && it.datastore != *datastore);
+                if is_other {
+                    local.remove(container);
+                }
+                !is_other
+            }
+            Some(LocalVm::Run { .. } | LocalVm::Ended { .. }) | None => false,
+        });
+    }
+
     pub(super) fn discard(
         &mut self,
         container: ContainerId,

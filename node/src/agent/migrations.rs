@@ -121,11 +121,11 @@ impl Agent {
         let query =
             RunQuery { container, epoch, datastore: order.datastore, order: (**run).clone() };
         let settings = settings_of(&reached, &self.services.run_directory, query)?;
-        let bases = reached.iter().map(|(id, datastore)| (*id, datastore.base(run.spec.image)));
+
         let (hypervisor, facts) = (self.services.hypervisor.clone(), self.facts.clone());
         let (networks, metrics) =
             (self.services.networks.clone(), self.services.vm_metrics.clone());
-        let bases = bases.collect();
+        let bases = Default::default();
         let handle = vm::receive(settings, migration, bases, hypervisor, networks, facts, metrics);
         self.local.insert(container, LocalVm::Run { epoch, ending: StopSent::NotAsked });
         self.exit_facts.remove(&container);

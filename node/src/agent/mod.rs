@@ -111,6 +111,8 @@ pub struct Agent {
     inspections: BTreeMap<ContainerId, inspection::InspectionVm>,
     /// Container directories whose deletion failed and will be retried.
     failed_discards: BTreeMap<ContainerId, DatastoreId>,
+    /// The datastore from which each `Discarded` container's directory was deleted.
+    discarded_from: BTreeMap<ContainerId, DatastoreId>,
     unsent: Vec<Fact>,
     /// Number of runs recently found to have ended with a host failure. While it is nonzero, the
     /// reports in `unsent` are held back, so that these exits reach the leader in one batch.
@@ -152,6 +154,7 @@ impl Agent {
                 forgotten: VecDeque::new(),
                 inspections: BTreeMap::new(),
                 failed_discards: BTreeMap::new(),
+                discarded_from: BTreeMap::new(),
                 unsent: Vec::new(),
                 report_delays: 0,
                 roll_call_pending: false,
@@ -192,6 +195,7 @@ impl Agent {
     /// Executes the steps that bring the local runs in line with the assignment, until none remain.
     /// Background work calls this again when it completes.
     fn settle(&mut self, context: &mut Context<Self>) {
+        self.forget_other_discards();
         loop {
             if self.settle_migrations(context) {
                 continue;
@@ -239,6 +243,7 @@ impl Agent {
             DiffStep::Discard { container, datastore } => {
                 self.local.insert(container, LocalVm::Discarding);
                 self.departed.remove(&container);
+                self.discarded_from.insert(container, datastore);
                 self.discard(container, datastore, context);
             }
             DiffStep::ReportExit { container, epoch } => {

@@ -1,7 +1,9 @@
 //! Reports the space that disks occupy on a datastore, not their maximum size. A disk that was
-//! never used does not exist yet.
+//! never used does not exist yet. Also reports which VMs read their base disk from a datastore.
 
 use super::{StreamContext, StreamEnd, close, reachable_datastore, refuse, send_link};
+use crate::agent::Locate;
+use crate::vm::mounted_base;
 use berth_model::stream::{FromNode, StreamRefusal};
 use berth_model::{Bytes, ContainerId, DatastoreId};
 use berth_wire::link::Link;
@@ -23,6 +25,27 @@ pub async fn serve(
     };
     let delta = |id| datastore.container(id).join("delta.qcow2");
     measure_usage(link, containers.into_iter().map(delta).collect()).await;
+    Ok(())
+}
+
+pub async fn list_base_readers(
+    link: Link,
+    context: &StreamContext,
+    datastore: DatastoreId,
+    containers: Vec<ContainerId>,
+) -> Result<(), StreamRefusal> {
+    let datastore = match reachable_datastore(context, datastore) {
+        Ok(datastore) => datastore,
+        Err(refusal) => return refuse(link, refusal).await,
+    };
+    let mut readers = Vec::new();
+    for id in containers {
+        let run = context.agent.ask(Locate(id)).await.flatten().and_then(|located| located.run);
+        if run.is_some_and(|run| mounted_base(run.settings()).starts_with(&datastore.path)) {
+            readers.push(id);
+        }
+    }
+    super::volumes::send_result(link, async { Ok(berth_wire::codec::encode(&readers)) }).await;
     Ok(())
 }
 

@@ -3,7 +3,7 @@
 
 use super::exec::Execs;
 use super::{
-    OpenStreamGuard, REQUEST_TIMEOUT, StreamContext, attach, control, disk_usage, exec,
+    OpenStreamGuard, REQUEST_TIMEOUT, StreamContext, attach, control, disk_copy, disk_usage, exec,
     guest_operation, handover, image_transfer, images, load, logs, refuse, volumes,
 };
 use crate::agent::InspectVm;
@@ -97,6 +97,11 @@ pub(super) async fn admit(
         }
         StreamRequest::Backups { store, endpoint } => {
             volumes::list_backups(link, &context, &store, endpoint).await
+        }
+        StreamRequest::SendDisk(copy) => disk_copy::send_disk(link, &context, *copy).await,
+        StreamRequest::ReceiveDisk(copy) => disk_copy::receive_disk(link, &context, *copy).await,
+        StreamRequest::BaseDiskReaders { datastore, containers } => {
+            disk_usage::list_base_readers(link, &context, datastore, containers).await
         }
         StreamRequest::NfsServer(server) => volumes::ask_nfs_server(link, server).await,
         StreamRequest::AwaitNics { container, epoch, networks } => {

@@ -6,7 +6,7 @@
 //! - A client that follows a migrating run is redirected, so that this host can shut down.
 
 use super::{StreamContext, StreamEnd, close, locate, moved, reachable_datastore, refuse, send};
-use crate::agent::Locate;
+use crate::agent::{Locate, Located};
 use crate::output::{Logs, LogsRequest, OutputChunk};
 use crate::vm::VmHandle;
 use berth_model::stream::{FromNode, StreamRefusal, ToNode};
@@ -39,6 +39,12 @@ pub async fn serve(
     // Prefer the container directory that the agent reports. It differs from the directory on the
     // requested datastore if the container was just removed or its delta disk was migrated.
     let directory = &match (&located, reachable_datastore(context, datastore)) {
+        // The files of a stopped container may have moved since its last run.
+        (Some(Located { run: None, .. }), Ok(datastore))
+            if tokio::fs::try_exists(datastore.container(container)).await.unwrap_or(false) =>
+        {
+            datastore.container(container)
+        }
         (Some(located), Ok(_)) => located.directory.clone(),
         (Some(located), Err(_)) if from.is_some() => located.directory.clone(),
         (None, Ok(datastore)) => datastore.container(container),

@@ -19,6 +19,7 @@
 
 mod attach;
 mod control;
+mod disk_copy;
 mod disk_usage;
 mod dispatch;
 mod exec;

@@ -1,5 +1,6 @@
 //! Tests of streams over real links, with container VMs on the simulated hypervisor.
 
+mod disk_copy;
 mod exec;
 mod image_transfer;
 mod migration;

@@ -8,7 +8,7 @@ use crate::volumes::job_client::JobClient;
 use berth_model::stream::{
     DATA_MAX, FromNode, OutputStream, StreamRefusal, ToNode, VolumeStreamRequest,
 };
-use berth_model::{ContainerId, DatastoreId, EndpointId, Epoch, Volume};
+use berth_model::{Bytes, ContainerId, DatastoreId, EndpointId, Epoch, Volume};
 use berth_node_base::qcow2;
 use berth_node_datastore::Datastore;
 use berth_node_hypervisor::{DISK_FILE, qemu};
@@ -35,7 +35,10 @@ pub async fn serve(
         // Run a volume job even if the request's datastore is unreachable. The job looks up the
         // datastores that it needs, which may be others or none.
         (VolumeStreamRequest::Work { volume, holder }, _) => {
-            work(link, context, *volume, holder).await
+            work(link, context, (*volume, holder), None).await
+        }
+        (VolumeStreamRequest::LimitedWork { volume, holder, bandwidth }, _) => {
+            work(link, context, (*volume, holder), Some(bandwidth)).await
         }
         (_, Err(refusal)) => return refuse(link, refusal).await,
         (VolumeStreamRequest::Sizes(ids), Ok(datastore)) => {
@@ -88,14 +91,15 @@ pub async fn ask_nfs_server(link: Link, server: Ipv4Addr) -> Result<(), StreamRe
 async fn work(
     link: Link,
     context: &StreamContext,
-    volume: Volume,
-    holder: Option<(ContainerId, Epoch)>,
+    (volume, holder): (Volume, Option<(ContainerId, Epoch)>),
+    bandwidth: Option<Bytes>,
 ) {
     let (mut sender, mut receiver) = link.split();
     if send(&mut sender, &FromNode::Accepted).await.is_err() {
         return;
     }
-    let (client, mut progress, leave) = JobClient::new();
+    let (mut client, mut progress, leave) = JobClient::new();
+    client.bandwidth = bandwidth;
     let working = async {
         let report = volume_jobs::execute(context, volume, holder, &client).await;
         // Dropping the `JobClient` closes the progress channel, which ends the `reporting` loop
@@ -163,7 +167,7 @@ async fn find(
 }
 
 /// Runs `work` and sends its output, if any, followed by the end of the stream.
-async fn send_result(link: Link, work: impl Future<Output = io::Result<Vec<u8>>>) {
+pub(super) async fn send_result(link: Link, work: impl Future<Output = io::Result<Vec<u8>>>) {
     let (mut sender, _receiver) = link.split();
     let sending = async {
         send(&mut sender, &FromNode::Accepted).await?;

@@ -47,8 +47,8 @@ pub use disk_claim::{InspectionMarker, REFRESH_INTERVAL};
 pub use exec::{Exec, ExecEvents, ExecHandle, ExecStdin};
 pub use handle::{VmError, VmHandle, VmPhase};
 pub use host_shutdown::flush_and_power_off;
-pub(crate) use records::remove_incomplete_runs;
 pub use records::{RecordedExit, recorded_exit, saved_settings};
+pub(crate) use records::{base as mounted_base, remove_incomplete_runs};
 
 use crate::networks::Networks;
 pub use crate::vm_settings::VmSettings;
@@ -110,18 +110,17 @@ pub fn adopt(
 }
 
 /// Receives a run that migrates from another host. The run's first reported fact is the migration's
-/// outcome. `bases` gives the path of the image's base disk on each datastore that this host
-/// reaches.
+/// outcome. `_bases` is unused.
 pub fn receive(
     settings: VmSettings,
     migration: MigrationDirective,
-    bases: BTreeMap<DatastoreId, PathBuf>,
+    _bases: BTreeMap<DatastoreId, PathBuf>,
     hypervisor: Arc<dyn Hypervisor>,
     networks: Networks,
     facts: VmFacts,
     metrics: VmMetrics,
 ) -> VmHandle {
-    let ordered = Some(PendingMigration::Ordered(migration, bases));
+    let ordered = Some(PendingMigration::Ordered(migration));
     actor::spawn(
         settings,
         hypervisor,

@@ -152,7 +152,7 @@ pub(super) fn save_base(run_directory: &Path, base: &Path) -> io::Result<()> {
 }
 
 /// Returns the path of the base disk that the run's guest has mounted.
-pub(super) fn base(settings: &VmSettings) -> PathBuf {
+pub(crate) fn base(settings: &VmSettings) -> PathBuf {
     let link = settings.run_directory.join(BASE_LINK);
     std::fs::read_link(link).unwrap_or_else(|_| settings.base.clone())
 }

@@ -7,6 +7,8 @@ use tokio::sync::watch;
 pub struct JobClient {
     progress: watch::Sender<(Bytes, Bytes)>,
     disconnected: watch::Receiver<bool>,
+    /// The limit for a move, in bytes per second.
+    pub(crate) bandwidth: Option<Bytes>,
 }
 
 impl JobClient {
@@ -15,7 +17,11 @@ impl JobClient {
     pub fn new() -> (JobClient, watch::Receiver<(Bytes, Bytes)>, watch::Sender<bool>) {
         let (progress_sender, progress) = watch::channel((Bytes::ZERO, Bytes::ZERO));
         let (disconnect, disconnected) = watch::channel(false);
-        (JobClient { progress: progress_sender, disconnected }, progress, disconnect)
+        (
+            JobClient { progress: progress_sender, disconnected, bandwidth: None },
+            progress,
+            disconnect,
+        )
     }
 
     /// Creates a client that never disconnects.

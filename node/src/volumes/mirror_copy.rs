@@ -69,15 +69,19 @@ pub fn has_left(directory: &Path, home: DatastoreId) -> io::Result<bool> {
     }
 }
 
+/// Allows the deletion of the volume in `directory` once the cell records it on the datastore `home`.
+pub(crate) fn mark_leaving(directory: &Path, home: DatastoreId) -> io::Result<()> {
+    super::remove_files(directory, |name| name == LEAVING_LINK)?;
+    std::os::unix::fs::symlink(home.to_string(), directory.join(LEAVING_LINK))?;
+    sync_directory(directory)
+}
+
 impl MirrorCopy {
     /// Marks the source volume as moving to another datastore. Call this before sending any of the
     /// volume's data. The marker is a symlink, which needs no data block, so a volume can leave a
     /// full datastore.
     pub fn mark_leaving(&self) -> io::Result<()> {
-        let directory = &self.disk.directory;
-        super::remove_files(directory, |name| name == LEAVING_LINK)?;
-        std::os::unix::fs::symlink(self.to.to_string(), directory.join(LEAVING_LINK))?;
-        sync_directory(directory)
+        mark_leaving(&self.disk.directory, self.to)
     }
 
     /// Creates and locks an empty directory to receive the migrating volume. Fails if the directory

@@ -131,8 +131,9 @@ fn numa_ids(host: &berth_model::Host, nodes: NumaNodes) -> Vec<u16> {
 }
 
 /// Chooses the datastore from which to read the base disk: the delta disk's datastore if it has the
-/// image, otherwise the reachable datastore with the lowest id. If none is reachable, falls back to
-/// the lowest id overall, because dropping the order would stop the running VM.
+/// image, otherwise the reachable datastore with the lowest id, preferring one that is not in
+/// maintenance. If none is reachable, falls back to the lowest id overall, because dropping the order
+/// would stop the running VM.
 fn image_datastore(
     fleet: &Fleet,
     host: &berth_model::Host,
@@ -143,7 +144,9 @@ fn image_datastore(
     if with_image.contains(&delta_datastore) {
         return delta_datastore;
     }
-    let reachable = with_image.iter().find(|id| host.facts.datastores.contains_key(*id));
+    let reachable = with_image.iter().filter(|id| host.facts.datastores.contains_key(*id));
+    let reachable =
+        reachable.min_by_key(|id| fleet.datastore(**id).is_some_and(|it| it.maintenance));
     reachable.or(with_image.first()).copied().unwrap_or(delta_datastore)
 }
 
@@ -207,6 +210,11 @@ mod tests {
         assert_eq!(image_at(&cell, 1, 1), store_id(102));
         cell.apply(new_image(&[], 101)).unwrap();
         assert_eq!(image_at(&cell, 1, 1), store_id(101));
+        let (datastore, maintenance) = (store_id(101), true);
+        cell.raise_level(berth_model::FeatureLevel::NEWEST);
+        cell.apply_as_system(CommandBody::SetDatastoreMaintenance { datastore, maintenance })
+            .unwrap();
+        assert_eq!(image_at(&cell, 1, 1), store_id(102));
         cell.apply(new_image(&[], 103)).unwrap();
         assert_eq!(image_at(&cell, 1, 1), store_id(103));
     }

@@ -8,7 +8,7 @@ use super::machine::{Leadership, PublishedState};
 use super::proposer::{AppliedProposal, Proposer};
 use berth_metrics::scheduler::MigrationMetrics;
 use berth_model::command::{CommandBody, Principal};
-use berth_model::mobility::{Cause, Manner, Migration, MigrationOutcome};
+use berth_model::mobility::{Cause, Manner, Migration, MigrationOutcome, Move};
 use berth_model::{ContainerId, HostId, Resources, Timestamp};
 use berth_raft::ReplicaId;
 use berth_scheduler_core::fleet::Fleet;
@@ -117,8 +117,12 @@ impl MoverLoop {
 
         let proposals = term.mover.plan(fleet, &term.usage, now);
         let accepted = join_all(proposals.iter().map(|proposal| self.propose(proposal))).await;
-        for (proposal, _) in proposals.iter().zip(accepted).filter(|(_, accepted)| !accepted) {
-            term.mover.refused(proposal, now);
+        for (proposal, is_accepted) in proposals.iter().zip(accepted) {
+            if !is_accepted {
+                term.mover.refused(proposal, now);
+            } else if matches!(proposal.reason.cause, Cause::Balance | Cause::Rule) {
+                proposal.moves.iter().for_each(|one| self.metrics.balanced(scope_of(fleet, one)));
+            }
         }
         let fleet = Arc::clone(&self.published.fleet.borrow());
         join_all(term.mover.plan_rolling(&fleet, now).into_iter().map(|step| self.roll(step)))
@@ -134,7 +138,10 @@ impl MoverLoop {
         let outcome = self.proposer.propose(Principal::Scheduler(self.id), command).await;
         self.metrics.proposed(Cause::Balance.name(), outcome.is_ok());
         match outcome {
-            Ok(AppliedProposal { index, .. }) => self.await_published(index).await,
+            Ok(AppliedProposal { index, .. }) => {
+                self.metrics.balanced("datastores");
+                self.await_published(index).await;
+            }
             Err(error) => tracing::warn!(%error, "cannot start the move of a disk; replanning"),
         }
     }
@@ -196,6 +203,8 @@ impl MoverLoop {
                 // of after a restore from backup has no measured duration or downtime.
                 if *migration_kind == Manner::Live && total_ms > 0 {
                     self.metrics.took(total_ms, downtime_ms, cost.sent.0);
+                } else {
+                    self.metrics.copied(cost.sent.0);
                 }
                 tracing::info!(%number, %container, %from, %to, total_ms, downtime_ms, "migrated");
             }
@@ -207,6 +216,13 @@ impl MoverLoop {
             }
         }
     }
+}
+
+fn scope_of(fleet: &Fleet, one: &Move) -> &'static str {
+    let from = fleet.container(one.container).and_then(|vm| vm.state.charged());
+    let [from, to] =
+        [from.map(|(host, _)| host), Some(one.to)].map(|id| Some(fleet.host(id?)?.cluster));
+    if from == to { "hosts" } else { "clusters" }
 }
 
 impl MoverTerm {

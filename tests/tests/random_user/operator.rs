@@ -18,6 +18,14 @@ pub const ACTIONS: &[Action] = &[
         let options = ["", "", "--cold", "--cancel", "--to-cluster east", "--to-cluster west"];
         cli(it, &options, &format!("migrate {tenant}/{name} --no-wait {{}}"))
     }),
+    action("migrate to a datastore", 12, |it| {
+        let (tenant, name) = (it.pick(&TENANTS), it.pick(&CONTAINERS));
+        cli(
+            it,
+            &DATASTORES,
+            &format!("migrate {tenant}/{name} --no-wait --allow-cold --datastore {{}}"),
+        )
+    }),
     action("volume move", 6, |it| {
         let (tenant, name) = (it.pick(&TENANTS), it.pick(&VOLUMES));
         cli(it, &DATASTORES, &format!("volume move {tenant}/{name} --detach --to {{}}"))

@@ -5,7 +5,7 @@ use super::guest_replies::{self};
 use super::logs;
 
 use crate::image_prefetch::ImagePrefetcher;
-use crate::streams::{NodeStream, StreamChunk};
+use crate::streams::{NodeStream, StreamChunk, StreamError};
 use crate::volumes::{place, sharing};
 use crate::{Context, OperationError, Target};
 use berth_model::command::CommandBody;
@@ -13,8 +13,8 @@ use berth_model::container::device::DEVICES_LABEL;
 use berth_model::container::guest_operation::GuestOperation;
 use berth_model::guest::StartFailure;
 use berth_model::stream::StreamRequest;
-use berth_model::{ContainerVm, Host, VmState};
-use berth_scheduler::Fleet;
+use berth_model::{ContainerId, ContainerVm, DatastoreId, Host, VmState, VolumeId};
+use berth_scheduler::{Consistency, Fleet};
 use berth_scheduler_core::assignment::run_order;
 
 /// Failure code with which the guest agent reports a nonexistent path.
@@ -66,7 +66,10 @@ pub async fn inspect_offline(
     operation: GuestOperation,
 ) -> Result<NodeStream, OperationError> {
     sharing::check_offline_access(fleet, vm, &operation)?;
-    if !vm.spec.mounted().is_empty() || vm.epoch.0 == 0 && !vm.visited {
+    if !vm.spec.mounted().is_empty()
+        || vm.epoch.0 == 0 && !vm.visited
+        || fleet.migration_of(vm.id).is_some()
+    {
         let command = CommandBody::VisitContainer { id: vm.id };
         cell.scheduler.submit(cell.request(vm.endpoint(), None, command)).await?;
     }
@@ -90,7 +93,49 @@ pub async fn inspect_offline(
         order: Box::new(order),
         errand: operation,
     };
-    Ok(cell.streams.open(host, request).await?)
+    let stream = cell.streams.open(host, request).await?;
+    Ok(unless_disks_move(
+        cell,
+        stream,
+        &fleet,
+        (Some(vm.id), vm.spec.mounted().into_keys().collect()),
+    ))
+}
+
+/// Makes the inspection of a stopped container or a volume fail if one of its disks has moved since
+/// `fleet`, or is being copied. The copy may lack what the inspection wrote.
+pub(super) fn unless_disks_move(
+    cell: &ImagePrefetcher<'_>,
+    stream: NodeStream,
+    fleet: &Fleet,
+    (container, volumes): (Option<ContainerId>, Vec<VolumeId>),
+) -> NodeStream {
+    let places = move |fleet: &Fleet| -> Vec<(Option<DatastoreId>, bool)> {
+        let delta = container.and_then(|id| fleet.container(id));
+        let delta = delta.map(|vm| (vm.datastore, fleet.offline_copy_of(vm.id).is_some()));
+        let volumes = volumes.iter().filter_map(|id| fleet.volume(*id)).map(|volume| {
+            (
+                volume.datastore(),
+                fleet.is_copied_offline(volume.id) || fleet.relayed_move_of(volume).is_some(),
+            )
+        });
+        delta.into_iter().chain(volumes).collect()
+    };
+    let (before, scheduler) = (places(fleet), cell.scheduler.clone());
+    stream.confirmed_by(async move {
+        let reading = scheduler.read(Consistency::Linearizable).await;
+        let after = places(&reading.map_err(|error| StreamError::Failed(error.to_string()))?.fleet);
+        if after
+            .iter()
+            .zip(before)
+            .any(|((place, is_copied), (old, _))| *is_copied || *place != old)
+        {
+            let reason =
+                "the disks were moved during the operation, which may be incomplete; try again";
+            return Err(StreamError::Failed(reason.to_owned()));
+        }
+        Ok(())
+    })
 }
 
 /// Runs a guest operation and returns its complete reply.

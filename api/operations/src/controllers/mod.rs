@@ -1,9 +1,12 @@
 //! The leader's background loops: image garbage collection, volume removal, volume jobs, volume
-//! schedules and file servers. Both APIs rely on them.
+//! schedules, file servers, offline disk copies and the stored objects of drained clusters. Both APIs rely on them.
 //!
 //! Every replica runs the loops, and they act only while it leads. They keep no state that a new
 //! leader needs: their work is recorded in the fleet.
 
+mod cold_migrations;
+mod disk_relay;
+mod evacuation;
 mod file_servers;
 pub mod image_gc;
 #[cfg(test)]
@@ -65,6 +68,8 @@ impl Controllers {
             tokio::spawn(file_servers::run(self.clone()));
             tokio::spawn(volume_removal::run(self.clone()));
             tokio::spawn(volume_jobs::run(self.clone()));
+            tokio::spawn(cold_migrations::run(self.clone()));
+            tokio::spawn(evacuation::run(self.clone()));
             tokio::spawn(volume_schedules::run(self.clone()));
         });
     }

@@ -11,6 +11,8 @@
 //!
 //! Does not: store state outside the fleet, or decide which job comes next.
 
+mod relayed;
+
 use super::{Controllers, is_leader, submit_once, submit_own};
 use crate::listener::stopped;
 use crate::streams::{StreamChunk, StreamError};
@@ -174,7 +176,10 @@ fn order(fleet: &Fleet, volume: &Volume, previous_host: Option<HostId>) -> Optio
         return None;
     }
     let cancelled = job.state == JobState::Cancelled;
-    let requirements = HostRequirements::of(volume.datastore()?, &job.work);
+    let mut requirements = HostRequirements::of(volume.datastore()?, &job.work);
+    if fleet.relayed_move_of(volume).is_some() {
+        requirements.datastores.truncate(1);
+    }
     // Verification, clean-up and backup removal open no disk that a container VM can have attached.
     let skips_attached_disk = matches!(
         job.work,
@@ -344,23 +349,25 @@ async fn run_on_node(
         .volume(id)
         .filter(|volume| self::order(&fleet, volume, Some(order.host)).as_ref() == Some(order));
     let (Some(volume), Some(host)) = (volume, fleet.host(order.host)) else { return Ok(()) };
-    let Some(request) = request(volume, order) else { return Ok(()) };
-    let (_open, mut receiver) = controllers.streams.open(host, request).await?.split();
+    let bandwidth = fleet.availability_policy(host.cluster).migration.bandwidth;
+    let bandwidth = bandwidth.filter(|_| matches!(order.work, VolumeWork::Move { .. }));
+    if let Some(to) =
+        fleet.relayed_move_of(volume).filter(|_| !order.cancelled && order.holder.is_none())
+    {
+        return relayed::run(controllers, (volume, to), order, bandwidth).await;
+    }
+    let Some([limited, plain]) = requests(volume, order, bandwidth) else { return Ok(()) };
+    let stream = match controllers.streams.open(host, limited).await {
+        // A node of an earlier release moves the volume without a limit.
+        Err(StreamError::Older(_)) => controllers.streams.open(host, plain).await,
+        opened => opened,
+    };
+    let (_open, mut receiver) = stream?.split();
     let protocol_error = || StreamError::Confused(host.facts.name.clone());
     let (mut report, mut progress) = (Vec::new(), Progress::begin());
     while let Some(chunk) = receiver.next().await? {
         if let StreamChunk::Progress { current, total, .. } = chunk {
-            if let Some(permille) = progress.next(current, total, Instant::now()) {
-                let state = JobState::Going { permille };
-                let report = Box::new(JobReport { state, snapshots: None });
-                let command = CommandBody::TellVolumeJob { id, since: order.since, report };
-                if let Err(error) = submit_own(controllers, command).await {
-                    // Only log the failure to record progress: returning an error would abort a job
-                    // that may have run for hours.
-                    tracing::debug!(%error, volume = %id, "cannot record the progress of a volume \
-                         job");
-                }
-            }
+            progress.record(controllers, (id, order.since), (current, total)).await;
         } else if let StreamChunk::Output { data, .. } = chunk
             && report.len() + data.len() <= REPORT_MAX
         {
@@ -396,14 +403,25 @@ fn result_key(id: VolumeId, order: &JobOrder) -> IdempotencyKey {
     IdempotencyKey::from_bytes(key)
 }
 
-fn request(volume: &Volume, order: &JobOrder) -> Option<StreamRequest> {
+/// Returns the job's request with the bandwidth limit, if there is one, and without it.
+fn requests(
+    volume: &Volume,
+    order: &JobOrder,
+    bandwidth: Option<Bytes>,
+) -> Option<[StreamRequest; 2]> {
     let VolumePlace::Disk { datastore: place, folder } = &volume.place else { return None };
     // A clean-up after a move addresses the datastore whose leftover files it deletes, because the
     // host may not reach the volume's current datastore.
     let datastore =
         if let VolumeWork::Clear { datastore, .. } = order.work { datastore } else { *place };
-    let ask = VolumeStreamRequest::Work { volume: Box::new(volume.clone()), holder: order.holder };
-    Some(StreamRequest::Volumes { datastore, folder: folder.clone(), ask })
+    Some([bandwidth, None].map(|bandwidth| {
+        let (volume, holder) = (Box::new(volume.clone()), order.holder);
+        let ask = match bandwidth {
+            Some(bandwidth) => VolumeStreamRequest::LimitedWork { volume, holder, bandwidth },
+            None => VolumeStreamRequest::Work { volume, holder },
+        };
+        StreamRequest::Volumes { datastore, folder: folder.clone(), ask }
+    }))
 }
 
 /// Limits the rate at which a volume job's progress is written to the Raft log.
@@ -415,6 +433,23 @@ struct Progress {
 impl Progress {
     fn begin() -> Progress {
         Progress { reported_permille: 0, at: Instant::now() }
+    }
+
+    /// Records the progress if an update is due. A failure is only logged, because an error would abort a
+    /// job that may have run for hours.
+    async fn record(
+        &mut self,
+        controllers: &Controllers,
+        (id, since): (VolumeId, Timestamp),
+        (current, total): (Bytes, Bytes),
+    ) {
+        let Some(permille) = self.next(current, total, Instant::now()) else { return };
+        let report = Box::new(JobReport { state: JobState::Going { permille }, snapshots: None });
+        if let Err(error) =
+            submit_own(controllers, CommandBody::TellVolumeJob { id, since, report }).await
+        {
+            tracing::debug!(%error, volume = %id, "cannot record the progress of a volume job");
+        }
     }
 
     fn next(&mut self, current: Bytes, total: Bytes, now: Instant) -> Option<u16> {

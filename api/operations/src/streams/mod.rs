@@ -19,7 +19,9 @@ use berth_wire::hello::Hello;
 use berth_wire::link::{Link, LinkError, LinkReceiver, LinkSender};
 use berth_wire::tls::{Role, Tls};
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use std::net::SocketAddr;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -112,6 +114,17 @@ pub struct StreamReceiver {
     host: String,
     ended: bool,
     open: OpenStream,
+    confirmation: Option<Confirmation>,
+}
+
+/// A check that must pass after the node's completion message for the stream to succeed.
+/// The mutex only makes it `Sync`.
+struct Confirmation(Mutex<BoxFuture<'static, Result<(), StreamError>>>);
+
+impl std::fmt::Debug for Confirmation {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Confirmation")
+    }
 }
 
 /// Metrics guard: counts a stream as open until dropped, and as failed if the stream ended with an
@@ -154,7 +167,8 @@ impl Streams {
         match self.dial(host, request).await {
             Ok((sender, receiver)) => {
                 let host = host.facts.name.clone();
-                let receiver = StreamReceiver { receiver, host, ended: false, open };
+                let receiver =
+                    StreamReceiver { receiver, host, ended: false, open, confirmation: None };
                 Ok(NodeStream { sender, receiver })
             }
             Err(error) => {
@@ -273,6 +287,15 @@ async fn address_of(host: &Host) -> Result<SocketAddr, StreamError> {
 }
 
 impl NodeStream {
+    /// Makes the stream succeed only if `check` does. It runs once the node has reported completion.
+    pub(crate) fn confirmed_by(
+        mut self,
+        check: impl Future<Output = Result<(), StreamError>> + Send + 'static,
+    ) -> NodeStream {
+        self.receiver.confirmation = Some(Confirmation(Mutex::new(Box::pin(check))));
+        self
+    }
+
     pub fn split(self) -> (StreamSender, StreamReceiver) {
         let host = self.receiver.host.clone();
         (StreamSender { sender: self.sender, host }, self.receiver)
@@ -330,7 +353,7 @@ impl StreamReceiver {
     /// Returns the next chunk, or `None` once the node has reported completion. Cancellation safe.
     pub async fn next(&mut self) -> Result<Option<StreamChunk>, StreamError> {
         if self.ended {
-            return Ok(None);
+            return self.confirm().await.map(|()| None);
         }
         let next = match self.receiver.receive::<FromNode>().await {
             Ok(Some(FromNode::Output { stream, time_ns, data })) => {
@@ -362,7 +385,7 @@ impl StreamReceiver {
             }
             Ok(Some(FromNode::End)) => {
                 self.ended = true;
-                Ok(None)
+                self.confirm().await.map(|()| None)
             }
             Ok(Some(FromNode::Failed(reason))) => Err(StreamError::Failed(reason)),
             Ok(Some(FromNode::Refused(refusal))) => Err(StreamError::Refused(refusal)),
@@ -378,6 +401,13 @@ impl StreamReceiver {
         };
         self.open.failed |= next.is_err();
         next
+    }
+
+    async fn confirm(&mut self) -> Result<(), StreamError> {
+        let Some(Confirmation(check)) = &mut self.confirmation else { return Ok(()) };
+        let result = check.get_mut().unwrap_or_else(PoisonError::into_inner).await;
+        self.confirmation = None;
+        result
     }
 
     /// After [`StreamError::Moved`] on an attach or exec, returns the input messages that were sent

@@ -10,9 +10,12 @@ use crate::request::{WriteRequest, newest, reading};
 use crate::{lookup, show};
 use actix_web::HttpResponse;
 use berth_api_operations::access::RequiredAccess;
-use berth_model::view::{ClusterDrainRequest, ClusterDrainView, bounds};
+use berth_model::view::{
+    ClusterDrainRequest, ClusterDrainView, LeavingState, LeavingStorageView, bounds,
+};
 use berth_model::{Access, ClusterId, CommandBody, ContainerVm, EndpointId, VmState};
 use berth_scheduler_core::fleet::Fleet;
+use berth_scheduler_core::mobility::{EvacuationStep, StoredObject, plan_evacuation};
 use std::sync::Arc;
 
 /// The cluster path parameter. The cluster in its OpenAPI example is safe to drain, because no
@@ -46,8 +49,8 @@ pub const OPERATIONS: &[Operation] = &[
         verb: HttpMethod::Post,
         id: "drainCluster",
         needs: RequiredAccess::Cell(Access::Operator),
-        summary: "Put all hosts of a cluster into maintenance, and migrate its container VMs to other \
-                  clusters.",
+        summary: "Put all hosts of a cluster into maintenance, and move its container VMs, volumes and \
+                  images to other clusters.",
         parameters: &[&[NAME], WRITE],
         body: Some(Body {
             schema: schema_of::<ClusterDrainRequest>,
@@ -119,13 +122,13 @@ async fn left(call: &Call, fleet: Arc<Fleet>, id: ClusterId) -> Result<HttpRespo
         left.extend(status.into_iter().flat_map(|it| show::host_drain(&fleet, host.id, &it).left));
     }
     let snapshot = Arc::clone(&fleet);
-    let stopped = in_background(move || {
+    let (stopped, stored) = in_background(move || {
         let is_bound = |vm: &&ContainerVm| {
             matches!(vm.state, VmState::Created | VmState::Exited { .. } | VmState::Waiting { .. })
                 && !snapshot.is_relocatable(vm)
                 && vm.datastore.is_some_and(|delta| snapshot.clusters_at(delta).eq([id]))
         };
-        snapshot.containers().filter(is_bound).count()
+        (snapshot.containers().filter(is_bound).count(), stored_objects(&snapshot, id))
     })
     .await?;
     Ok(HttpResponse::Ok().json(ClusterDrainView {
@@ -134,5 +137,38 @@ async fn left(call: &Call, fleet: Arc<Fleet>, id: ClusterId) -> Result<HttpRespo
         draining: cluster.drain.is_some(),
         left,
         stopped: u32::try_from(stopped).unwrap_or(u32::MAX),
+        stored,
     }))
+}
+
+fn stored_objects(fleet: &Fleet, cluster: ClusterId) -> Vec<LeavingStorageView> {
+    let view = |(object, step)| {
+        let (kind, owner, name) = match object {
+            StoredObject::ContainerVm(id) => {
+                fleet.container(id).map(|vm| ("container-vm", vm.endpoint(), vm.name.clone()))
+            }
+            StoredObject::Volume(id) => {
+                fleet.volume(id).map(|it| ("volume", it.endpoint(), it.name.clone()))
+            }
+            StoredObject::Image(owner, id) => fleet.image(owner, id).map(|image| {
+                (
+                    "image",
+                    owner,
+                    image.references.first().cloned().unwrap_or_else(|| id.to_string()),
+                )
+            }),
+        }?;
+        let (state, why) = match step {
+            EvacuationStep::UnderWay | EvacuationStep::CopyImage(_) => (LeavingState::Moving, None),
+            EvacuationStep::Start(_) | EvacuationStep::Later => (LeavingState::Waiting, None),
+            EvacuationStep::Failed(why) => (LeavingState::Failed, Some(why)),
+            EvacuationStep::Held(why) => (LeavingState::Held, Some(why)),
+        };
+        let name = format!("{}/{name}", show::endpoint_name(fleet, owner));
+        Some(LeavingStorageView { kind: kind.to_owned(), name, state, why })
+    };
+    plan_evacuation(fleet, cluster, berth_api_operations::clock::now())
+        .into_iter()
+        .filter_map(view)
+        .collect()
 }

@@ -28,7 +28,7 @@ use berth_model::change::Change;
 use berth_model::command::CommandBody;
 use berth_model::mobility::{Cause, DiskMove, Migration, MigrationReason};
 use berth_model::view::{ListView, MigrationOptions, MigrationView, MigrationsView, bounds};
-use berth_model::{Access, ContainerId, EndpointId};
+use berth_model::{Access, ContainerId, EndpointId, Rejection};
 use berth_scheduler::{Accepted, Fleet};
 use berth_scheduler_core::mobility;
 use std::collections::BTreeMap;
@@ -186,7 +186,8 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
 async fn migrate(call: Call) -> Result<HttpResponse, Problem> {
     const STEP: &str = "migrate";
     let write = WriteRequest::read(&call);
-    let MigrationOptions { to, to_cluster, cold, datastore, .. } = call.body_or_default()?;
+    let MigrationOptions { to, to_cluster, cold, datastore, allow_cold, .. } =
+        call.body_or_default()?;
     let fleet = reading(&call).await?.fleet;
     let vm = lookup::container_vm(&call.caller, &fleet, call.path("container"))?;
     let id = vm.id;
@@ -200,22 +201,19 @@ async fn migrate(call: Call) -> Result<HttpResponse, Problem> {
     let cluster = to_cluster.map(|name| lookup::cluster(&fleet, &name)).transpose()?;
     let to = datastore.map(|name| lookup::datastore(&fleet, &name)).transpose()?;
     let disks = to.map(|to| DiskMove { container: id, to: to.id, with_volumes: true });
-    if cold && disks.is_some() {
-        let detail = "datastore: only a live migration moves disks; leave `cold` out";
-        return Err(Problem::new(ProblemKind::Contradiction, detail).at("datastore"));
+    if let Some((host, cluster)) = host.zip(cluster).filter(|(host, it)| host.cluster != it.id) {
+        let detail = format!("to: host {} is not in cluster {}", host.facts.name, cluster.name);
+        return Err(Problem::new(ProblemKind::Contradiction, detail).at("to"));
     }
-    let moves = match (host, cluster, disks) {
-        (Some(host), Some(cluster), _) if host.cluster != cluster.id => {
-            let detail = format!("to: host {} is not in cluster {}", host.facts.name, cluster.name);
-            return Err(Problem::new(ProblemKind::Contradiction, detail).at("to"));
-        }
-        (_, _, Some(disks)) => mobility::moves_to_datastore(
-            &fleet,
-            disks,
-            (host.map(|it| it.id), cluster.map(|it| it.id)),
-        )?,
-        (None, Some(cluster), None) => mobility::moves_to_cluster(&fleet, id, cluster.id, cold)?,
-        (host, _, None) => mobility::moves_for(&fleet, id, host.map(|host| host.id), cold)?,
+    let (host, cluster) = (host.map(|it| it.id), cluster.map(|it| it.id));
+    let choose = |cold| match (host, cluster, disks) {
+        (_, _, Some(disks)) => mobility::moves_to_datastore(&fleet, disks, (host, cluster), cold),
+        (None, Some(cluster), None) => mobility::moves_to_cluster(&fleet, id, cluster, cold),
+        (host, _, None) => mobility::moves_for(&fleet, id, host, cold),
+    };
+    let moves = match choose(cold) {
+        Err(Rejection::Immovable { why, .. }) if allow_cold && !why.is_transient() => choose(true)?,
+        chosen => chosen?,
     };
     let reason = MigrationReason::new(Cause::Operator, "an operator asked for it");
     let migrate = match disks {

@@ -19,8 +19,11 @@ pub fn migration(fleet: &Fleet, migration: &Migration) -> MigrationView {
         (None, Some(why)) => ("cancelling", Some(why.as_str())),
         (None, None) => ("going", None),
     };
+    let is_live = migration.manner == Manner::Live;
     let cost = match migration.outcome() {
-        Some(MigrationOutcome::Moved(cost)) if migration.manner == Manner::Live => Some(cost),
+        Some(MigrationOutcome::Moved(cost)) if is_live || !migration.copies.is_empty() => {
+            Some(cost)
+        }
         Some(
             MigrationOutcome::Moved(_)
             | MigrationOutcome::Failed { .. }
@@ -44,7 +47,7 @@ pub fn migration(fleet: &Fleet, migration: &Migration) -> MigrationView {
         why: why.map(str::to_owned),
         began_at_ms: migration.since.0,
         ended_at_ms: migration.ended.as_ref().map(|(at, _)| at.0),
-        downtime_ms: cost.map(|cost| cost.downtime_ms),
+        downtime_ms: cost.filter(|_| is_live).map(|cost| cost.downtime_ms),
         sent_bytes: cost.map(|cost| cost.sent.0),
         left_bytes: progress.map(|progress| progress.left.0),
         total_bytes: progress.map(|progress| progress.total.0),

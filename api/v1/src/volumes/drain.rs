@@ -5,6 +5,7 @@
 //! loses a candidate host. The handler does not wait for the moves and stores no state.
 
 mod deltas;
+mod images;
 
 use super::adoption::find;
 use super::jobs::movable;
@@ -73,7 +74,9 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let datastore = lookup::datastore(&reading.fleet, call.path("datastore"))?;
     let unknown = unknown(&call.api, &reading.fleet, datastore).await?;
-    let view = left(&newest(&call.api), datastore.id, &BTreeMap::new(), unknown);
+    let readers = images::readers(&call.api, &newest(&call.api), datastore.id).await;
+    let mut view = left(&newest(&call.api), datastore.id, &BTreeMap::new(), unknown);
+    view.image_readers = images::states(&newest(&call.api), &readers);
     Ok(HttpResponse::Ok().json(&view))
 }
 
@@ -121,10 +124,13 @@ async fn begin(call: Call) -> Result<HttpResponse, Problem> {
             }
         }
     }
-    deltas::copy_images(&call, from, to).await;
-    let stay = deltas::start_moves(&call, &write, from, to).await?;
+    images::copy(&call, from, to).await;
+    let readers = images::readers(api, &newest(api), from).await;
+    let stay = deltas::start_moves(&call, &write, (from, to), &readers).await?;
     let mut view = left(&newest(api), from, &refused, unknown);
-    for disk in view.delta_disks.iter_mut().filter(|disk| disk.migration.is_none()) {
+    view.image_readers = images::states(&newest(api), &readers);
+    let disks = view.delta_disks.iter_mut().chain(&mut view.image_readers);
+    for disk in disks.filter(|disk| disk.migration.is_none()) {
         disk.stays = stay.get(&disk.container_vm).cloned().or(disk.stays.take());
     }
     Ok(HttpResponse::Ok().json(view))
@@ -186,9 +192,12 @@ fn with_most_free_space<'a>(
     })
 }
 
-/// Returns a message if the volume's snapshots prevent its move to another datastore: snapshots can
-/// be moved only while no container has the disk open.
+/// Returns a message if the volume's snapshots prevent its move to another datastore: below feature level 12,
+/// snapshots can be moved only while no container has the disk open.
 fn snapshot_blocker(fleet: &Fleet, volume: &Volume) -> Option<String> {
+    if fleet.feature_level() >= berth_model::FeatureLevel::HOST_GROUPS {
+        return None;
+    }
     let holder = fleet.direct_users(volume.id).find(|vm| vm.state.holds_volumes())?;
     let names: Vec<&str> = volume.snapshots.iter().map(|one| one.name.as_str()).collect();
     (!names.is_empty()).then(|| {
@@ -233,6 +242,7 @@ fn left(
         volumes: volumes.collect(),
         container_vms: delta_disks.iter().map(|disk| disk.container_vm.clone()).collect(),
         delta_disks,
+        image_readers: Vec::new(),
         // Deduplicate: several endpoints may have the same image.
         images: images.collect::<BTreeSet<String>>().into_iter().collect(),
         unknown,

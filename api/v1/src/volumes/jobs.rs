@@ -238,7 +238,11 @@ pub fn movable(fleet: &Fleet, volume: &Volume, to: &Datastore) -> Result<(), Str
     // An NFS volume has no datastore. Pass it here, because the fleet rejects its move when
     // applying the command.
     let Some(from) = volume.datastore().and_then(|id| fleet.datastore(id)) else { return Ok(()) };
-    if from.hosts.is_disjoint(&to.hosts) {
+    let relays = |it: &Datastore| fleet.copying_hosts(it.id).next().is_some();
+    let can_relay = fleet.feature_level() >= berth_model::FeatureLevel::HOST_GROUPS
+        && relays(from)
+        && relays(to);
+    if from.hosts.is_disjoint(&to.hosts) && !can_relay {
         return Err(format!(
             "no host reaches both {} and {}; back up volume {} and restore it there",
             from.name, to.name, volume.name
@@ -260,7 +264,7 @@ pub fn movable(fleet: &Fleet, volume: &Volume, to: &Datastore) -> Result<(), Str
             if hosts.is_empty() {
                 return Err(format!(
                     "container {} also needs {disk} on {}, and no host reaches both that datastore \
-                     and {}",
+                     and {}; move the container with `berth migrate --datastore`",
                     vm.name, at.name, to.name
                 ));
             }

@@ -1,4 +1,4 @@
-//! `berth cluster drain`: empties a cluster, and reports the container VMs that remain.
+//! `berth cluster drain`: empties a cluster, and reports the objects that remain.
 
 use super::drain::{POLL_INTERVAL, leaving_details, report_changes, report_stranded};
 use crate::verbs::connection::Connection;
@@ -41,11 +41,7 @@ pub async fn drain(arguments: Arguments) -> Result<()> {
     let mut view =
         with_host_reasons(response).with_context(|| format!("`{cluster}` was not drained"))?;
     let (deadline, mut before) = (clock::now() + Duration::from_secs(timeout.into()), Vec::new());
-    while !no_wait
-        && view.draining
-        && view.left.iter().any(|one| one.state != LeavingState::Held)
-        && clock::now() < deadline
-    {
+    while !no_wait && view.draining && is_in_progress(&view) && clock::now() < deadline {
         report_changes(&before, &view.left);
         tokio::time::sleep(POLL_INTERVAL).await;
         let next =
@@ -53,30 +49,53 @@ pub async fn drain(arguments: Arguments) -> Result<()> {
         let next = next.with_context(|| format!("cannot get the drain status of {cluster}"))?;
         before = std::mem::replace(&mut view, next).left;
     }
-    report_stranded(&view.cluster, client.stranded_in_cluster(&cluster).await)?;
+    if view.stored.is_empty() && !no_wait {
+        // A cell below feature level 12 moves no stored objects.
+        report_stranded(&view.cluster, client.stranded_in_cluster(&cluster).await)?;
+    }
     show(&view, connection.output)?;
     if no_wait {
         return Ok(());
     }
     ensure!(view.draining, "the drain of {cluster} was cancelled");
-    match view.left.first() {
+    match rows(&view).first() {
         None => Ok(()),
-        Some(first) => bail!(
-            "{cluster} is not empty ({}: {}); the drain continues until `berth cluster undrain {cluster}`",
-            first.name,
-            leaving_details(first)
+        Some([name, _, details]) => bail!(
+            "{cluster} is not empty ({name}: {details}); the drain continues until `berth cluster undrain {cluster}`"
         ),
     }
+}
+
+/// Whether an object can still leave without an operator. A stored object whose move has failed is retried only after minutes.
+fn is_in_progress(view: &ClusterDrainView) -> bool {
+    view.left.iter().any(|one| one.state != LeavingState::Held)
+        || view
+            .stored
+            .iter()
+            .any(|one| matches!(one.state, LeavingState::Moving | LeavingState::Waiting))
+}
+
+fn rows(view: &ClusterDrainView) -> Vec<[String; 3]> {
+    let running =
+        view.left.iter().map(|one| [one.name.clone(), word(&one.state), leaving_details(one)]);
+    let stored = view.stored.iter().map(|one| {
+        [
+            format!("{} {}", one.kind, one.name),
+            word(&one.state),
+            one.why.clone().unwrap_or_default(),
+        ]
+    });
+    running.chain(stored).collect()
 }
 
 fn show(view: &ClusterDrainView, format: Format) -> Result<()> {
     if format != Format::Table {
         return output::structured(format, view);
     }
-    if view.left.is_empty() {
+    let rows = rows(view);
+    if rows.is_empty() {
         return output::line(&format!("nothing runs in {}", view.cluster));
     }
-    let rows =
-        view.left.iter().map(|one| vec![one.name.clone(), word(&one.state), leaving_details(one)]);
-    output::table(&["name", "state", "details"], rows.collect())
+
+    output::table(&["name", "state", "details"], rows.into_iter().map(Vec::from).collect())
 }

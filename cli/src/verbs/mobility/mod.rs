@@ -23,8 +23,9 @@ use berth_client::{Client, WriteOptions};
 /// Seconds between progress messages for a running migration.
 const PROGRESS_SECONDS: u8 = 5;
 
-/// Live-migrate a container VM to another host, cluster or datastore.
+/// Migrate a container VM to another host, cluster or datastore.
 ///
+/// Of a stopped container VM, only the disks move.
 /// `berth get migrations` lists all migrations.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
@@ -43,13 +44,16 @@ pub struct Arguments {
     #[arg(long, value_name = "CLUSTER")]
     to_cluster: Option<String>,
     /// Name or ID of a datastore to which the migration moves the delta disk and the disk volumes.
-    #[arg(long, value_name = "DATASTORE", conflicts_with = "cold")]
+    #[arg(long, value_name = "DATASTORE")]
     datastore: Option<String>,
     /// Stop the container VM and start it on the target, instead of migrating it live.
     #[arg(long)]
     cold: bool,
+    /// Migrate cold if a live migration is refused, for example because of the target's CPU model.
+    #[arg(long, conflicts_with = "cold")]
+    allow_cold: bool,
     /// Cancel the migration in progress.
-    #[arg(long, conflicts_with_all = ["to", "to_cluster", "datastore", "cold"])]
+    #[arg(long, conflicts_with_all = ["to", "to_cluster", "datastore", "cold", "allow_cold"])]
     cancel: bool,
     /// Do not wait until the migration has finished.
     #[arg(long)]
@@ -90,15 +94,24 @@ fn state_label(migration: &MigrationView) -> &str {
 }
 
 pub async fn migrate(arguments: Arguments) -> Result<()> {
-    let Arguments { container, to, to_cluster, datastore, cold, cancel, no_wait, connection } =
-        arguments;
+    let Arguments {
+        container,
+        to,
+        to_cluster,
+        datastore,
+        cold,
+        allow_cold,
+        cancel,
+        no_wait,
+        connection,
+    } = arguments;
     let (client, options) = (connection.client()?, &WriteOptions::NONE);
     let (response, expected_state) = match cancel {
         true => (client.cancel_migration(&container, options).await, "cancelled"),
         false => {
             let mut request = MigrationOptions::default();
             (request.to, request.to_cluster, request.cold) = (to, to_cluster, cold);
-            request.datastore = datastore;
+            (request.datastore, request.allow_cold) = (datastore, allow_cold);
             (client.migrate_with(&container, &request, options).await, "moved")
         }
     };

@@ -92,6 +92,16 @@ pub fn lock_byte(file: &File, byte: u16) -> io::Result<()> {
     fcntl_lock(file, libc::F_OFD_SETLK, libc::F_RDLCK, byte).map(drop)
 }
 
+/// Keeps QEMU from opening a disk for writing until `disk` is closed. Returns false if a process already
+/// has it open for writing.
+pub fn exclude_writers(disk: &File) -> io::Result<bool> {
+    // QEMU locks byte 100 + n for each permission n that it uses, and 200 + n for each that it denies.
+    const WRITES: u16 = 101;
+    const DENIES_WRITES: u16 = 201;
+    lock_byte(disk, DENIES_WRITES)?;
+    Ok(fcntl_lock(disk, libc::F_OFD_GETLK, libc::F_WRLCK, WRITES)? == libc::F_UNLCK)
+}
+
 impl OwnLock {
     /// Acquires or reacquires the keeper's lock on this host's lock file. Reacquiring is needed if
     /// an NFS server dropped the lock, or if the lock file was replaced.

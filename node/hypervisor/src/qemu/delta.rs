@@ -58,6 +58,15 @@ pub async fn make(
     if exists(delta).await? {
         return Ok(());
     }
+    copy(template(tools, datastore, size).await?, delta).await
+}
+
+/// Returns the empty delta disk of this size, and creates it and its backing file if necessary.
+pub async fn template(
+    tools: &DiskTools,
+    datastore: &Path,
+    size: Bytes,
+) -> Result<PathBuf, LaunchError> {
     let blanks = datastore.join("blanks");
     tokio::fs::create_dir_all(&blanks)
         .await
@@ -66,12 +75,17 @@ pub async fn make(
     if !exists(&template).await? {
         make_template(tools, &blanks, &template, size).await?;
     }
-    copy(template, delta).await
+    Ok(template)
 }
 
 /// Returns the path of the backing file for delta disks of this size.
 pub fn blank(datastore: &Path, size: Bytes) -> PathBuf {
     datastore.join("blanks").join(file_system(size))
+}
+
+/// Returns the path of the backing file, relative to a delta disk.
+pub fn relative_blank(size: Bytes) -> String {
+    format!("../../blanks/{}", file_system(size))
 }
 
 fn file_system(size: Bytes) -> String {
@@ -93,7 +107,7 @@ async fn make_template(
     // The backing file's relative path is written for the directory of a container's delta disk,
     // and does not resolve from the `blanks` directory where this overlay is created. Pass the size
     // and format too, so that `qemu-img` need not open the backing file.
-    let backing = format!("../../blanks/{file_system}");
+    let backing = relative_blank(size);
     let bytes = size.0.to_string();
     let arguments = ["create", "-q", "-u", "-f", "qcow2", "-F", "qcow2", "-b", backing.as_str()];
     let mut arguments: Vec<&std::ffi::OsStr> = arguments.iter().map(std::ffi::OsStr::new).collect();

@@ -40,6 +40,7 @@ pub mod command_line;
 pub mod confinement;
 mod delta;
 mod direct_io;
+mod disk_copies;
 mod host_cpu;
 mod jail;
 mod kernel_image;
@@ -331,6 +332,20 @@ impl Hypervisor for Qemu {
         let makers = self.options.disk_tools();
         volumes::make(&makers, &plan.volumes).await?;
         delta::make(&makers, &plan.datastore, &plan.delta, plan.delta_size).await
+    }
+
+    fn delta_backing(&self, datastore: &Path, size: Bytes) -> Option<PathBuf> {
+        Some(delta::blank(datastore, size))
+    }
+
+    async fn rebase_delta(
+        &self,
+        datastore: &Path,
+        delta: &Path,
+        old_backing: &Path,
+        size: Bytes,
+    ) -> Result<(), LaunchError> {
+        disk_copies::rebase(&self.options.disk_tools(), datastore, [delta, old_backing], size).await
     }
 
     async fn boot_slot(&self) -> BootSlot {

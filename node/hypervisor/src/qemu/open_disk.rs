@@ -22,7 +22,7 @@ use super::qmp::{Monitor, QmpCommand};
 use super::storage_daemon::Daemon;
 use super::{command_line, delta, direct_io, program, sockets};
 use crate::disk::{MIRROR, PIECE};
-use crate::{DiskExport, LaunchError, MonitorError, OpenDisk};
+use crate::{DiskExport, LaunchError, MirrorOptions, MonitorError, OpenDisk};
 use berth_model::{Bytes, VolumeSnapshot};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -135,6 +135,15 @@ impl OpenDisk for QemuDisk {
         target: &Path,
         report_progress: &(dyn Fn(Bytes, Bytes) + Send + Sync),
     ) -> Result<(), LaunchError> {
+        self.mirror_with(target, MirrorOptions::default(), report_progress).await
+    }
+
+    async fn mirror_with(
+        &self,
+        target: &Path,
+        options: MirrorOptions,
+        report_progress: &(dyn Fn(Bytes, Bytes) + Send + Sync),
+    ) -> Result<(), LaunchError> {
         let DiskOwnerProcess::Machine { image_tool } = &self.process else {
             let reason = "the disk is not attached to a VM, so it cannot be mirrored".to_owned();
             let command = MIRROR.to_owned();
@@ -142,7 +151,12 @@ impl OpenDisk for QemuDisk {
         };
         let node = self.node().await.map_err(LaunchError::Monitor)?;
         let copy = node.copy(&self.serial);
-        new_disk(image_tool, target, node.size).await?;
+        if options.keeps_snapshots {
+            super::disk_copies::keep_only_snapshots(image_tool, target).await?;
+            super::start::share(vec![target.to_owned()]).await?;
+        } else {
+            new_disk(image_tool, target, node.size).await?;
+        }
         crate::disk_links::mirror_begins(&self.run_directory, &self.serial, target).map_err(
             LaunchError::io("record the mirror target for the keeper in", &self.run_directory),
         )?;
@@ -158,6 +172,7 @@ impl OpenDisk for QemuDisk {
             let arguments = json!({
                 "job-id": self.serial, "device": node.name, "target": copy, "sync": "top",
                 "copy-mode": "write-blocking", "auto-dismiss": false,
+                "speed": options.bandwidth.map_or(0, |limit| limit.0),
             });
             self.monitor.execute(MIRROR, arguments).await
         };

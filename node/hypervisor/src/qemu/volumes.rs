@@ -154,7 +154,7 @@ async fn list_snapshots(
 }
 
 /// Returns a `json:` file name that makes `qemu-img` ignore any backing file in the disk's header.
-fn without_backing_file(disk: &Path, writes: bool) -> String {
+pub(super) fn without_backing_file(disk: &Path, writes: bool) -> String {
     format!("json:{}", command_line::volumes::content_of("disk", writes, disk, false))
 }
 

@@ -28,11 +28,13 @@ use berth_model::{Bytes, DatastoreId, VolumePlace, VolumeState};
 use berth_node_base::error_chain::with_causes;
 use berth_node_base::files::sync_directory;
 use berth_node_datastore::Datastore;
-use berth_node_hypervisor::{DISK_FILE, OpenDisk};
+use berth_node_hypervisor::{DISK_FILE, MirrorOptions, OpenDisk};
+use berth_wire::pacer::Pacer;
 use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
 use std::fs::{self, File};
 use std::io::{self, Read as _};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -133,19 +135,18 @@ async fn copy_disk(
         // and no other process can write to it.
         return copy_file(from, copy, client).await.map_err(VolumeJobError::Failed);
     }
-    let snapshots = disk.snapshots().await.map_err(failed)?;
-    if !snapshots.is_empty() {
-        let names: Vec<&str> = snapshots.iter().map(|snapshot| snapshot.name.as_str()).collect();
-        let names = names.join(", ");
-        let why = format!(
-            "the volume has snapshots ({names}), which can be moved only while no \
-            container uses it"
-        );
-        return Err(VolumeJobError::Failed(why));
+    // A mirror copies only the disk's current contents, so the snapshots come from a copy of the file.
+    let keeps_snapshots = !disk.snapshots().await.map_err(failed)?.is_empty();
+    if keeps_snapshots {
+        copy_file(from, copy.clone(), client).await.map_err(VolumeJobError::Failed)?;
     }
     let report_progress = |done: Bytes, all: Bytes| client.report_progress(done, all);
-    let mirroring =
-        async { disk.mirror(&copy, &report_progress).await.map_err(|error| with_causes(&error)) };
+    let options = MirrorOptions { keeps_snapshots, bandwidth: client.bandwidth };
+    let mirroring = async {
+        disk.mirror_with(&copy, options, &report_progress)
+            .await
+            .map_err(|error| with_causes(&error))
+    };
     client.until_disconnected(mirroring).await?;
     // Sync before pausing the VM, so that the sync does not add to the guest's downtime.
     blocking(move || File::open(copy)?.sync_all()).await.map_err(failed)?;
@@ -164,31 +165,34 @@ async fn copy_file(from: PathBuf, to: PathBuf, client: &JobClient) -> Result<(),
     };
     let (files, size) = blocking(open).await.map_err(failed)?;
     let copying = async {
-        let mut at = 0;
+        let (mut at, mut pacer) = (0, Pacer::new(client.bandwidth.map(|limit| limit.0)));
+        let step = client.bandwidth.map_or(STEP, |limit| limit.0.clamp(1, STEP));
         while at < size {
             let files = files.clone();
-            at = blocking(move || copy_next(&files.0, &files.1, at, size)).await.map_err(failed)?;
-            client.report_progress(Bytes(at), Bytes(size));
+            let next = blocking(move || copy_next(&files.0, &files.1, at..size, step));
+            let copied = next.await.map_err(failed)?;
+            at = copied.end;
+            pacer.pace(copied.end - copied.start).await;
+            client.report_progress(Bytes(at.min(size)), Bytes(size));
         }
         blocking(move || files.1.sync_all()).await.map_err(failed)
     };
     client.until_disconnected(copying).await
 }
 
-/// Copies the next data extent at or after `at`. Returns the offset up to which the copy is then
-/// complete.
-fn copy_next(from: &File, mut to: &File, at: u64, size: u64) -> io::Result<u64> {
-    let start = match seek(from, SeekFrom::Data(at)) {
+/// Copies at most `step` bytes of the first data extent in `rest`, and returns their range.
+fn copy_next(from: &File, mut to: &File, rest: Range<u64>, step: u64) -> io::Result<Range<u64>> {
+    let start = match seek(from, SeekFrom::Data(rest.start)) {
         // `SEEK_DATA` found no more data: the rest of the file is a hole.
-        Err(Errno::NXIO) => return Ok(size),
+        Err(Errno::NXIO) => return Ok(rest.end..rest.end),
         start => start?,
     };
-    let end = seek(from, SeekFrom::Hole(start))?.min(start + STEP);
+    let end = seek(from, SeekFrom::Hole(start))?.min(start + step);
     seek(from, SeekFrom::Start(start))?;
     seek(to, SeekFrom::Start(start))?;
     let copied = io::copy(&mut from.take(end - start), &mut to)?;
     if copied < end - start {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
-    Ok(end)
+    Ok(start..end)
 }

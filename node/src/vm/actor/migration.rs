@@ -12,10 +12,9 @@ use crate::vm::migration::{
 };
 use crate::vm::records;
 use actix::prelude::*;
-use berth_model::DatastoreId;
+
 use berth_node_hypervisor::{Hypervisor, LaunchPlan, RunningVm};
-use std::collections::BTreeMap;
-use std::path::PathBuf;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,9 +24,8 @@ const RETRY: Duration = Duration::from_secs(1);
 /// A migration whose outcome the actor must determine before it may control a run that this node
 /// process did not start.
 pub enum PendingMigration {
-    /// An incoming migration, with the path that the image's base disk would have on each
-    /// datastore.
-    Ordered(MigrationDirective, BTreeMap<DatastoreId, PathBuf>),
+    /// An incoming migration.
+    Ordered(MigrationDirective),
     /// The last migration that a previous node process started. It may already have completed.
     Inherited(MigrationRole),
 }
@@ -101,10 +99,11 @@ impl VmActor {
         context: &mut Context<Self>,
     ) {
         let (role, work) = match pending {
-            PendingMigration::Ordered(
-                MigrationDirective { part: role, passages: channels, twins: mirrors },
-                bases,
-            ) => {
+            PendingMigration::Ordered(MigrationDirective {
+                part: role,
+                passages: channels,
+                twins: mirrors,
+            }) => {
                 let (abort_conditions, hypervisor) =
                     (self.begin_migration(&role), self.hypervisor.clone());
                 (
@@ -113,7 +112,6 @@ impl VmActor {
                         channels,
                         abort_conditions,
                         hypervisor,
-                        bases,
                         mirrors,
                     }),
                 )

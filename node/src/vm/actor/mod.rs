@@ -53,7 +53,7 @@ pub fn spawn(
 ) -> VmHandle {
     let settings = Arc::new(settings);
     let (migration, owner) = match &pending_migration {
-        Some(PendingMigration::Ordered(migration, _)) => (Some(migration.clone()), RunOwner::Open),
+        Some(PendingMigration::Ordered(migration)) => (Some(migration.clone()), RunOwner::Open),
         Some(PendingMigration::Inherited(_)) => (None, RunOwner::Open),
         None => (None, RunOwner::Here),
     };

@@ -117,7 +117,7 @@ impl IncomingFiles {
 }
 
 /// Lists the files in a container VM's directory that migrate with the run. Blocks.
-pub(super) fn list(directory: &Path) -> io::Result<Vec<String>> {
+pub(crate) fn list(directory: &Path) -> io::Result<Vec<String>> {
     let names = fs::read_dir(directory)?.map(|entry| Ok(entry?.file_name()));
     let names: Vec<_> = names.collect::<io::Result<_>>()?;
     let names = names.into_iter().filter_map(|name| name.into_string().ok());
@@ -137,7 +137,7 @@ pub(super) fn remove_leftovers(directory: &Path) -> io::Result<()> {
 }
 
 /// Returns whether `name` is a run's log, exit file or syslog offset file.
-fn is_transferred(name: &str) -> bool {
+pub(crate) fn is_transferred(name: &str) -> bool {
     let epoch = ["log.", "syslog."].iter().find_map(|kind| name.strip_prefix(kind));
     let epoch = epoch.or_else(|| name.strip_prefix("exit.")?.strip_suffix(".json"));
     epoch.is_some_and(|epoch| epoch.parse::<u64>().is_ok())
@@ -145,7 +145,7 @@ fn is_transferred(name: &str) -> bool {
 
 /// Reads the next data chunk at or after `from`, skipping holes. Returns its offset, its bytes and
 /// the file's length.
-fn next_chunk(path: &Path, from: u64) -> io::Result<(u64, Vec<u8>, u64)> {
+pub(crate) fn next_chunk(path: &Path, from: u64) -> io::Result<(u64, Vec<u8>, u64)> {
     let file = File::open(path)?;
     let length = file.metadata()?.len();
     let offset = match seek(&file, SeekFrom::Data(from)) {

@@ -27,7 +27,7 @@ mod abort;
 mod channel;
 mod decision;
 mod error;
-mod files;
+pub(crate) mod files;
 mod network;
 mod ownership;
 mod receiving;

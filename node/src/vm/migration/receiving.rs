@@ -13,12 +13,11 @@ use crate::networks::nic_socket_spec;
 use crate::vm::records::{self, off_thread};
 use crate::vm_settings::VmSettings;
 use crate::volumes::mirror_copy::MirrorCopy;
-use berth_model::DatastoreId;
+
 use berth_model::handover::{AgentLink, Handover, HandoverOffer, MachineModel, VmShape};
 use berth_model::migration::MigrationCost;
 use berth_node_hypervisor::{GuestStream, Hypervisor, IncomingVm, LaunchPlan, RunningVm};
-use std::collections::BTreeMap;
-use std::path::PathBuf;
+
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt as _;
@@ -37,8 +36,6 @@ pub(in crate::vm) struct Receiving {
     pub channels: MigrationChannels,
     pub abort_conditions: AbortConditions,
     pub hypervisor: Arc<dyn Hypervisor>,
-    /// Path that the image's base disk would have on each datastore that this host reaches.
-    pub bases: BTreeMap<DatastoreId, PathBuf>,
     pub mirrors: Vec<MirrorCopy>,
 }
 
@@ -85,8 +82,7 @@ impl Receiving {
             .map_err(MigrationError::TargetRunDirectory)?;
         records::save_started(&settings.run_directory, started_at)
             .map_err(MigrationError::TargetRunDirectory)?;
-        let moves_delta = participant.part.order.copies.delta.is_some();
-        let plan = self.plan(&settings, &shape, moves_delta)?;
+        let plan = Self::plan(&settings, &shape)?;
         records::save_base(&settings.run_directory, &plan.base)
             .map_err(MigrationError::TargetRunDirectory)?;
         storage.create_directories(&self.mirrors).await?;
@@ -132,23 +128,16 @@ impl Receiving {
         Ok(())
     }
 
-    fn plan(
-        &self,
-        settings: &VmSettings,
-        shape: &VmShape,
-        moves_delta: bool,
-    ) -> Result<LaunchPlan, MigrationError> {
+    fn plan(settings: &VmSettings, shape: &VmShape) -> Result<LaunchPlan, MigrationError> {
         let mut plan = settings.plan();
         let nodes = plan.numa.len().max(1);
         if nodes != usize::from(shape.numa_nodes) {
             return Err(MigrationError::NumaMismatch { guest: shape.numa_nodes, placed: nodes });
         }
         if shape.image_datastore != settings.order.image_datastore && !plan.spec.is_file_server() {
-            // The base disk follows a delta disk that moves, and then stays with it, so that the old
-            // datastore can be retired.
-            let own = settings.directory.join(records::BASE_FILE);
-            let reached = self.bases.get(&shape.image_datastore);
-            plan.base = reached.filter(|_| !moves_delta && !own.exists()).cloned().unwrap_or(own);
+            // The base disk follows the VM, and then stays with its delta disk, so that the datastore from
+            // which the guest has read it can be retired.
+            plan.base = settings.directory.join(records::BASE_FILE);
         }
         let VmShape { vcpus, memory, cpu_model, .. } = shape.clone();
         Ok(LaunchPlan { vcpus, memory, cpu_model, ..plan })

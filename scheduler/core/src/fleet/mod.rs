@@ -55,7 +55,7 @@ pub use cell::roll_call::{ORPHAN_OF, RollCall};
 pub use cluster::datastores::DatastoreProblems;
 pub(crate) use cluster::scope::is_scope;
 pub use container::departed::Departed;
-pub(crate) use container::migrations::{MigrationCandidate, immovable};
+pub(crate) use container::migrations::{DiskTransfer, MigrationCandidate, immovable};
 pub use diff::Diff;
 pub use downtime::Downtime;
 pub use events::Compacted;
@@ -421,6 +421,7 @@ impl Fleet {
                 self.migrate(at, &moves, Some(disks), reason)
             }
             CommandBody::CancelMigration { container } => self.cancel_migration(at, container),
+            CommandBody::ReportDiskCopy(report) => self.report_disk_copy(at, report),
             CommandBody::DrainHost { host } => self.drain_host(at, host),
             CommandBody::ShutDownHost { host, reboot, policy } => {
                 self.shut_down_host(at, host, reboot, policy)

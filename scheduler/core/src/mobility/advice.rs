@@ -5,15 +5,14 @@
 //! queried.
 
 use super::cluster_plan::{self, ClusterPlan, LoadMetric};
+use super::evacuation::move_at_rest;
 use super::history::MigrationHistory;
 use super::move_group::{MoveGroup, MoveInitiator, MoveTarget, migration_mode};
 use super::round::{MoveAttempt, MoveProposal, Round, in_drain_order};
 use super::usage::Usage;
 use crate::fleet::{Fleet, immovable};
 use berth_model::availability::{BalancingGoal, BalancingMode};
-use berth_model::mobility::{
-    Cause, DiskMove, Drain, Manner, MigrationBlocker, MigrationReason, Move,
-};
+use berth_model::mobility::{Cause, DiskMove, Drain, MigrationBlocker, MigrationReason, Move};
 use berth_model::{
     ClusterId, ContainerId, FeatureLevel, Host, HostId, Rejection, ReservationId, Timestamp,
 };
@@ -99,6 +98,9 @@ pub fn moves_for(
     cold: bool,
 ) -> Result<Vec<Move>, Rejection> {
     let vm = fleet.container(id).ok_or(Rejection::NoSuchContainer(id))?;
+    if let Some(to) = to.filter(|_| fleet.is_at_rest(vm)) {
+        return move_at_rest(fleet, vm, None, fleet.host(to).into_iter());
+    }
     let group = MoveGroup::of(fleet, id, MoveInitiator::Operator { cold });
     let group = group.ok_or_else(|| immovable(vm, MigrationBlocker::NotRunning))?;
 
@@ -127,6 +129,9 @@ pub fn moves_to_cluster(
     fleet.check_level(FeatureLevel::TENANTS)?;
     let vm = fleet.container(id).ok_or(Rejection::NoSuchContainer(id))?;
     let cluster = fleet.cluster(to).ok_or_else(|| Rejection::NoSuchCluster(to.to_string()))?;
+    if fleet.is_at_rest(vm) {
+        return move_at_rest(fleet, vm, None, fleet.hosts_of(to));
+    }
     fleet.may_leave(vm).map_err(|why| immovable(vm, why))?;
     let group = MoveGroup::of(fleet, id, MoveInitiator::Operator { cold });
     let mut group = group.ok_or_else(|| immovable(vm, MigrationBlocker::NotRunning))?;
@@ -139,27 +144,30 @@ pub fn moves_to_cluster(
     first_accepted(fleet, group.targets_in_other_clusters(Some(to), true, failed_target)?)
 }
 
-/// Returns the live migrations that take a container VM's disks to another datastore. Its new host
-/// is `host`, or else the best host of `cluster`, which defaults to its own.
+/// Returns the migrations that take a container VM's disks to another datastore. Its new host is `host`,
+/// or else the best host of `cluster`, which defaults to its own. A stopped VM's disks go to any cluster
+/// that reaches the datastore, unless the VM is pinned.
 pub fn moves_to_datastore(
     fleet: &Fleet,
     disks: DiskMove,
     (host, cluster): (Option<HostId>, Option<ClusterId>),
+    cold: bool,
 ) -> Result<Vec<Move>, Rejection> {
     fleet.check_level(FeatureLevel::HOST_GROUPS)?;
     let vm = fleet.container(disks.container).ok_or(Rejection::NoSuchContainer(disks.container))?;
     let refuse =
         |why: &str| immovable(vm, MigrationBlocker::DiskCannotMove { why: why.to_owned() });
     fleet.check_disk_move(vm, disks)?;
-    let group = MoveGroup::of(fleet, vm.id, MoveInitiator::Operator { cold: false });
-    let mut group = group
-        .ok_or_else(|| refuse("its delta disk moves only while it runs; start it, or remove it"))?;
-    let mode = migration_mode(fleet, vm, MoveInitiator::Operator { cold: false });
-    if mode.map_err(|why| immovable(vm, why))? == Manner::Cold {
-        return Err(refuse(
-            "its label berth.ha.move forbids the live migration that moves its disks",
-        ));
+    if fleet.is_at_rest(vm) {
+        let cluster = cluster.or(vm.spec.demand.cluster.filter(|_| host.is_none()));
+        let is_wanted = |it: &&Host| {
+            host.is_none_or(|id| id == it.id) && cluster.is_none_or(|id| id == it.cluster)
+        };
+        return move_at_rest(fleet, vm, Some(disks), fleet.hosts_at(disks.to).filter(is_wanted));
     }
+    let group = MoveGroup::of(fleet, vm.id, MoveInitiator::Operator { cold });
+    let mut group = group.ok_or_else(|| immovable(vm, MigrationBlocker::NotRunning))?;
+    fleet.may_leave(vm).map_err(|why| immovable(vm, why))?;
     let (from, own) = (group.first().from, group.first().cluster);
     let cluster =
         host.and_then(|id| fleet.host(id)).map(|it| it.cluster).or(cluster).unwrap_or(own);
@@ -176,8 +184,8 @@ pub fn moves_to_datastore(
     let mut hosts = fleet.hosts_of(cluster).filter(is_wanted).peekable();
     if hosts.peek().is_none() {
         return Err(refuse(
-            "its disks move by a live migration, which needs a target host other than its own that \
-             reaches the datastore; choose another host, cluster or datastore",
+            "while it runs, its disks move by a migration, which needs a target host other than its own \
+             that reaches the datastore; stop it, or choose another host, cluster or datastore",
         ));
     }
     let mut targets = group.targets_among(hosts, None)?;

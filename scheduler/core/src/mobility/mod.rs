@@ -21,6 +21,7 @@ mod balancer;
 mod cell_plan;
 mod cluster_moves;
 mod cluster_plan;
+mod evacuation;
 mod group_move;
 mod history;
 mod move_group;
@@ -37,6 +38,7 @@ pub use advice::{
     moves_for, moves_to_cluster, moves_to_datastore,
 };
 pub use cell_plan::{PlannedMove, Route, plan_cell};
+pub use evacuation::{EvacuationStep, StoredObject, plan_evacuation};
 pub use round::MoveProposal;
 pub use usage::Usage;
 

@@ -8,7 +8,7 @@
 
 use crate::fleet::admit::LoadBasis;
 use crate::fleet::rules::{MatchedRules, cost, host_breaks};
-use crate::fleet::{ClusterLoad, Fleet, MigrationCandidate, immovable};
+use crate::fleet::{ClusterLoad, DiskTransfer, Fleet, MigrationCandidate, immovable};
 use crate::placement::{Guides, PlacementQuery, scan};
 use berth_model::availability::{HaPolicy, Mobility};
 use berth_model::mobility::{DiskMove, Manner, MigrationBlocker, Move};
@@ -280,7 +280,13 @@ impl MoveGroup {
                     let score = scan::fill_score(fleet, &guides, host, self.charge_on(host)).key();
                     let penalty = self.penalty_at(|_| Some(host));
                     let needs_copy = |one: &&MoveGroupMember| {
-                        matches!(fleet.disk_transfer(host, &one.candidate), Ok(Some(_)))
+                        let own = moves.iter().find(|it| it.container == one.candidate.vm.id);
+                        own.is_some_and(|it| {
+                            matches!(
+                                fleet.disk_transfer(host, &one.candidate, it.manner),
+                                Ok(Some(_))
+                            )
+                        })
                     };
                     let copies = self.members.iter().filter(needs_copy).count();
                     let violated = fleet.violated_on(host, self.first());
@@ -324,23 +330,22 @@ impl MoveGroup {
             if candidate.from != host.id {
                 let mode = mode.clone().map_err(|why| TargetRefusal::Blocked(position, why))?;
                 let compatible = fleet.check_migration_compatible(candidate.from, host);
-                let disk_transfer =
-                    match mode == Manner::Live && self.initiator != MoveInitiator::Automatic {
-                        true if compatible.is_ok() => fleet.disk_transfer(host, candidate),
-                        true | false => Ok(None),
-                    };
-                let admitted =
-                    match disk_transfer.map_err(|why| TargetRefusal::Blocked(position, why))? {
-                        Some(disk_transfer) => {
-                            fleet.admits_with_copies(host, candidate, &disk_transfer, load)
-                        }
-                        None => fleet.admit_candidate(host, candidate, load),
-                    };
-                let copies_nothing = mode == Manner::Cold || compatible.is_err();
+                let (mode, transfer) = self
+                    .copies_to(host, candidate, (mode, compatible.is_ok()))
+                    .map_err(|why| TargetRefusal::Blocked(position, why))?;
+                let admitted = match &transfer {
+                    Some(transfer) => fleet.admits_with_copies(host, candidate, transfer, load),
+                    None => fleet.admit_candidate(host, candidate, load),
+                };
                 if host.cluster != candidate.cluster
-                    && copies_nothing
+                    && transfer.is_none()
+                    && (mode == Manner::Cold || compatible.is_err())
                     && let Some(why) = fleet.unreached_disk(host, &candidate.vm)
                 {
+                    // A cold migration would copy the disks, so the obstacle to a live one is the reason.
+                    let copies_cold =
+                        matches!(fleet.disk_transfer(host, candidate, Manner::Cold), Ok(Some(_)));
+                    let why = compatible.err().filter(|_| copies_cold).unwrap_or(why);
                     return Err(TargetRefusal::Blocked(position, why));
                 }
                 admitted.map_err(TargetRefusal::Refused)?;
@@ -371,6 +376,33 @@ impl MoveGroup {
             }
         }
         Ok(moves)
+    }
+
+    /// Returns the mode of a VM's migration to `host`, and the disks that it copies. A cold copy keeps the
+    /// VM down while it lasts, so only an operator or the drain of a cluster starts one.
+    fn copies_to(
+        &self,
+        host: &Host,
+        candidate: &MigrationCandidate,
+        (mode, is_compatible): (Manner, bool),
+    ) -> Result<(Manner, Option<DiskTransfer>), MigrationBlocker> {
+        let copies = |mode| Ok((mode, self.without_members.disk_transfer(host, candidate, mode)?));
+        let leaves_cluster =
+            self.initiator == MoveInitiator::Drain && host.cluster != candidate.cluster;
+        match mode {
+            Manner::Live if is_compatible && self.initiator != MoveInitiator::Automatic => {
+                copies(Manner::Live).or_else(|why: MigrationBlocker| {
+                    let cold =
+                        (leaves_cluster && !why.is_transient()).then(|| copies(Manner::Cold));
+                    cold.filter(|cold| !matches!(cold, Ok((_, None)))).unwrap_or(Err(why))
+                })
+            }
+            Manner::Live | Manner::Cold if leaves_cluster => copies(Manner::Cold),
+            Manner::Cold if matches!(self.initiator, MoveInitiator::Operator { .. }) => {
+                copies(mode)
+            }
+            Manner::Live | Manner::Cold => Ok((mode, None)),
+        }
     }
 
     /// Returns the resources that `host` would allocate for the group's VMs that are not already

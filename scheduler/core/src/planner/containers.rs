@@ -66,8 +66,8 @@ pub struct Planner {
     /// They get no further decisions until the outcome is reported.
     pub(super) busy: BTreeMap<ContainerId, u64>,
     pub(super) preemptions: Preemptions,
-    /// Container VMs whose file server has no host yet, with the time at which they started
-    /// waiting.
+    /// Container VMs whose file server has no host yet or whose disks are being copied, with the time at
+    /// which they started waiting.
     dependents: BTreeMap<ContainerId, u64>,
     /// For each container VM, the number of consecutive decisions that the state machine has
     /// rejected.
@@ -97,7 +97,10 @@ impl Planner {
             let fleet = Arc::clone(fleet);
             match fleet.container(order.1) {
                 Some(vm) if is_unplaced(vm) && !self.busy.contains_key(&vm.id) => {
-                    if let Some(server) = awaited_server(&fleet, vm) {
+                    if fleet.offline_copy_of(vm.id).is_some() {
+                        self.dependents.insert(vm.id, waiting.since);
+                        self.retry_next_in_class(waiting.class.as_ref());
+                    } else if let Some(server) = awaited_server(&fleet, vm) {
                         self.await_server(vm, server, &waiting, &mut draft);
                     } else if !self.decide(vm, waiting, &mut draft) {
                         break;
@@ -251,6 +254,10 @@ impl Planner {
         self.end_preemptions(fleet, now);
         for (id, since) in std::mem::take(&mut self.dependents) {
             let Some(vm) = fleet.container(id) else { continue };
+            if fleet.offline_copy_of(id).is_some() {
+                self.dependents.insert(id, since);
+                continue;
+            }
             match awaited_server(fleet, vm) {
                 Some(server) if inherited_refusal(vm, server).is_none() => {
                     self.dependents.insert(id, since);

@@ -9,6 +9,7 @@ use crate::placement::PlacementIndex;
 use crate::planner::{PlanOutcome, Planner};
 use berth_model::change::Answer;
 use berth_model::command::{Decision, Planned, Principal};
+use berth_model::disk_copy::DiskCopyReport;
 use berth_model::migration::MigrationCost;
 use berth_model::mobility::Manner;
 use berth_model::{
@@ -198,7 +199,14 @@ impl<'a> Simulation<'a> {
                 reports.entry(host.id).or_default().push(fact);
             }
         }
-        let has_any = !reports.is_empty();
+        let copied = self.fleet.offline_copies().map(|open| DiskCopyReport::Copied {
+            container: open.container,
+            number: open.number,
+            sent: berth_model::Bytes::ZERO,
+        });
+        let copied: Vec<_> = copied.collect();
+        let has_any = !reports.is_empty() || !copied.is_empty();
+        copied.into_iter().for_each(|report| self.command(CommandBody::ReportDiskCopy(report)));
         reports
             .into_iter()
             .for_each(|(host, facts)| self.command(CommandBody::Observe { host, facts }));

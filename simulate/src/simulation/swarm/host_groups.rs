@@ -14,13 +14,13 @@ use berth_model::{
     Admission, ClusterId, ClusterPolicy, CommandBody, EndpointId, HostId, Record, Setting,
     Timestamp,
 };
-use berth_scheduler_core::mobility::moves_to_datastore;
+use berth_scheduler_core::mobility::{EvacuationStep, moves_to_datastore, plan_evacuation};
 use std::sync::Arc;
 
 pub fn act(cell: &mut Cell) -> Result<(), Violation> {
     let fleet = Arc::clone(&cell.fleet);
     let Some(cluster) = cell.pick(fleet.clusters()) else { return Ok(()) };
-    let command = match cell.rng.within(0..22) {
+    let command = match cell.rng.within(0..24) {
         16..20 => {
             let settings =
                 CellBalancing { clusters: BalancingMode::Automatic, ..CellBalancing::DEFAULT };
@@ -77,9 +77,25 @@ fn move_disks(cell: &mut Cell) -> Result<(), Violation> {
     let (vm, to) = (cell.pick(fleet.containers()), cell.pick(fleet.datastores()));
     let (Some(vm), Some(to)) = (vm, to) else { return Ok(()) };
     let disks = DiskMove { container: vm.id, to: to.id, with_volumes: cell.rng.permille(500) };
-    let Ok(moves) = moves_to_datastore(&fleet, disks, (None, None)) else { return Ok(()) };
+    let Ok(moves) = moves_to_datastore(&fleet, disks, (None, None), cell.rng.permille(300)) else {
+        return Ok(());
+    };
     let reason = MigrationReason::new(Cause::Operator, "");
     cell.require(EndpointId::SYSTEM, CommandBody::MigrateDisks { moves, reason, disks })
+}
+
+/// Starts the moves of the stored objects of drained clusters, as the leader's controller does.
+pub fn evacuate(cell: &mut Cell) -> Result<(), Violation> {
+    let fleet = Arc::clone(&cell.fleet);
+    for cluster in fleet.clusters() {
+        for (_, step) in plan_evacuation(&cell.fleet, cluster.id, Timestamp(cell.now)) {
+            if let EvacuationStep::Start(command) = step {
+                cell.count("evacuated objects");
+                cell.require(EndpointId::SYSTEM, *command)?;
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Runs one tick of the tool, which reboots each host that it can claim.

@@ -4,6 +4,7 @@ use super::Violation;
 use super::cell::Cell;
 use super::coverage::Occasion;
 use berth_model::availability::{HaPolicy, Proof};
+use berth_model::disk_copy::DiskCopyReport;
 use berth_model::migration::MigrationCost;
 use berth_model::mobility::Manner;
 use berth_model::{
@@ -138,7 +139,7 @@ fn fact_of(cell: &mut Cell, host: HostId, vm: &ContainerVm) -> Option<Fact> {
     }
 }
 
-/// Starts and removes file servers, and deletes the old copies of migrated volumes.
+/// Starts and removes file servers, copies disks offline, and deletes the old copies of migrated volumes.
 fn run_controllers(cell: &mut Cell) -> Result<(), Violation> {
     let fleet = Arc::clone(&cell.fleet);
     for volume in fleet.shared_volumes() {
@@ -159,6 +160,17 @@ fn run_controllers(cell: &mut Cell) -> Result<(), Violation> {
         if is_due {
             drop(cell.apply(reconcile)?);
         }
+    }
+    super::host_groups::evacuate(cell)?;
+    for open in fleet.offline_copies() {
+        let (container, number) = (open.container, open.number);
+        let report = match cell.fault(200) {
+            true if cell.fault(700) => continue,
+            true => DiskCopyReport::Failed { container, number, why: "it failed".to_owned() },
+            false => DiskCopyReport::Copied { container, number, sent: berth_model::Bytes::ZERO },
+        };
+        cell.count("offline copies");
+        drop(cell.apply(CommandBody::ReportDiskCopy(report))?);
     }
     for volume in fleet.volumes() {
         if let Some(job) = volume.job.as_ref().filter(|job| job.state.is_in_progress()) {

@@ -8,6 +8,7 @@ use crate::cell::{facts, host_id};
 use crate::synthetic;
 use berth_model::availability::{AvailabilityPolicy, BalancingGoal, BalancingMode, FENCES_LABEL};
 use berth_model::cluster::host::{DatastoreFacts, NumaNode};
+use berth_model::disk_copy::COPIES_DISKS_LABEL;
 use berth_model::migration::{MIGRATES_LABEL, MIRRORS_LABEL, MOVES_DISKS_LABEL};
 use berth_model::network::NETWORKS_LABEL;
 use berth_model::shared_volume::SHARED_VOLUMES_LABEL;
@@ -72,7 +73,11 @@ fn host_facts(cell: &mut Cell, name: &str) -> HostFacts {
         memory: Bytes::gib(gib / parts),
     };
     let mut facts = facts(name.to_owned(), size(1), Bytes::mib(16));
-    let mirrors = features.has(Feature::DiskCopies).then_some([MIRRORS_LABEL, MOVES_DISKS_LABEL]);
+    let mirrors = features.has(Feature::DiskCopies).then_some([
+        MIRRORS_LABEL,
+        MOVES_DISKS_LABEL,
+        COPIES_DISKS_LABEL,
+    ]);
     let labels =
         [FENCES_LABEL, MIGRATES_LABEL, NETWORKS_LABEL, SHARED_VOLUMES_LABEL, VOLUMES_LABEL];
     for label in labels.into_iter().chain(mirrors.into_iter().flatten()) {

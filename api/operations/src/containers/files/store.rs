@@ -6,6 +6,7 @@
 //! as idle, but gives up an inspection VM when a file server needs the disk.
 
 use crate::OperationError;
+use crate::containers::guest_operations::unless_disks_move;
 use crate::controllers::host_among;
 use crate::image_prefetch::ImagePrefetcher;
 use crate::lease::Lease;
@@ -150,7 +151,8 @@ async fn inspect(
     })?;
     let (container, order) = (ContainerId::of_volume_inspection(id), Box::new(order));
     let request = StreamRequest::Visit { container, datastore, order, errand: operation };
-    Ok(Some(cell.streams.open(host, request).await?))
+    let stream = cell.streams.open(host, request).await?;
+    Ok(Some(unless_disks_move(cell, stream, &fleet, (None, vec![id]))))
 }
 
 /// Runs a short, idempotent request on a shared volume and returns the reply. Retries once, because

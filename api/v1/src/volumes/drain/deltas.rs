@@ -1,47 +1,34 @@
-//! The part of a datastore drain that moves images, and the delta disks of running container VMs.
+//! The part of a datastore drain that migrates container VMs: for their delta disks, and for the images that they read.
 
 use super::with_most_free_space;
 use crate::call::Call;
 use crate::errors::{Problem, ProblemKind};
 use crate::request::{WriteRequest, newest};
 use crate::show;
-use berth_api_operations::image_prefetch::ImagePrefetcher;
+
 use berth_model::mobility::{Cause, DiskMove, MigrationReason};
 use berth_model::view::DrainedDeltaView;
-use berth_model::{Bytes, CommandBody, ContainerVm, DatastoreId, EndpointId, VmState};
+use berth_model::{Bytes, CommandBody, ContainerId, ContainerVm, DatastoreId, EndpointId, VmState};
 use berth_scheduler::Fleet;
 use berth_scheduler_core::mobility;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Number of delta disks for which one request searches a host. The others wait for the next request.
 const SEARCHES_MAX: usize = 64;
 
-/// Copies the images that only `from` has. A failure is logged, and the image is then listed as staying.
-pub async fn copy_images(call: &Call, from: DatastoreId, to: Option<DatastoreId>) {
-    let (fleet, operations) = (newest(&call.api), &call.api.operations);
-    let (scheduler, streams) = (&operations.scheduler, &operations.streams);
-    let prefetcher = ImagePrefetcher { scheduler, streams, principal: &call.caller.principal };
-    let images = fleet.images_of(EndpointId::SYSTEM);
-    for image in images.filter(|image| image.datastores.iter().eq([&from])) {
-        if let Ok(to) = destination(&fleet, (from, to), image.size) {
-            prefetcher.copy_to(&fleet, image, to).await;
-        }
-    }
-}
-
-/// Starts a migration for each running container VM whose delta disk is on `from`. Returns the reasons
-/// for refused migrations, by qualified name.
+/// Starts a migration for each container VM whose delta disk is on `from`, and for the `readers` of its
+/// images. Returns the reasons for refused migrations, by qualified name.
 pub async fn start_moves(
     call: &Call,
     write: &WriteRequest,
-    from: DatastoreId,
-    to: Option<DatastoreId>,
+    (from, to): (DatastoreId, Option<DatastoreId>),
+    readers: &BTreeSet<ContainerId>,
 ) -> Result<BTreeMap<String, String>, Problem> {
     let (first, mut refused, mut searches) = (newest(&call.api), BTreeMap::new(), 0);
     let text = format!("{} is being drained", show::datastore_name(&first, from));
     let is_due = |vm: &&ContainerVm| {
-        vm.datastore == Some(from)
-            && matches!(vm.state, VmState::Running { .. })
+        (vm.datastore == Some(from) || readers.contains(&vm.id))
+            && (matches!(vm.state, VmState::Running { .. }) || first.is_at_rest(vm))
             && first.migration_of(vm.id).is_none()
     };
     for vm in first.containers().filter(is_due) {
@@ -49,19 +36,26 @@ pub async fn start_moves(
         if searches >= SEARCHES_MAX || write.has_done(&fleet, &step) {
             continue;
         }
-        let to = match destination(&fleet, (from, to), vm.spec.demand.disk) {
-            Ok(to) => to,
+        let disks = match destination(&fleet, (from, to), vm.spec.demand.disk) {
+            _ if vm.datastore != Some(from) => None,
+            Ok(to) => Some(DiskMove { container: vm.id, to, with_volumes: false }),
             Err(reason) => {
                 refused.insert(qualified_name(&fleet, vm), reason);
                 continue;
             }
         };
-        let disks = DiskMove { container: vm.id, to, with_volumes: false };
-        let started = match mobility::moves_to_datastore(&fleet, disks, (None, None)) {
+        let moves = match disks {
+            Some(disks) => mobility::moves_to_datastore(&fleet, disks, (None, None), false),
+            None => mobility::moves_for(&fleet, vm.id, None, false),
+        };
+        let started = match moves {
             Ok(moves) => {
                 searches += 1;
                 let reason = MigrationReason::new(Cause::Operator, text.clone());
-                let migrate = CommandBody::MigrateDisks { moves, reason, disks };
+                let migrate = match disks {
+                    Some(disks) => CommandBody::MigrateDisks { moves, reason, disks },
+                    None => CommandBody::Migrate { moves, reason },
+                };
                 write.submit(&call.api, EndpointId::SYSTEM, &step, migrate).await.map(drop)
             }
             Err(rejection) => {
@@ -82,7 +76,7 @@ pub async fn start_moves(
     Ok(refused)
 }
 
-fn destination(
+pub fn destination(
     fleet: &Fleet,
     (from, requested): (DatastoreId, Option<DatastoreId>),
     size: Bytes,
@@ -96,12 +90,7 @@ pub fn state(fleet: &Fleet, vm: &ContainerVm) -> DrainedDeltaView {
     let migration = fleet.migration_of(vm.id).filter(|it| it.copies.delta.is_some());
     let last = fleet.ended_migrations().rev().find(|it| it.container == vm.id);
     let failure = last.filter(|it| it.copies.delta.is_some()).and_then(|it| it.outcome()?.why());
-    let stays = match vm.state.charged() {
-        Some(_) => failure.filter(|_| migration.is_none()),
-        None => {
-            Some("its delta disk moves only while it runs; start it and drain again, or remove it")
-        }
-    };
+    let stays = failure.filter(|_| migration.is_none());
     DrainedDeltaView {
         container_vm: qualified_name(fleet, vm),
         migration: migration.map(|it| it.number.count),
@@ -109,6 +98,6 @@ pub fn state(fleet: &Fleet, vm: &ContainerVm) -> DrainedDeltaView {
     }
 }
 
-fn qualified_name(fleet: &Fleet, vm: &ContainerVm) -> String {
+pub fn qualified_name(fleet: &Fleet, vm: &ContainerVm) -> String {
     format!("{}/{}", show::endpoint_name(fleet, vm.endpoint()), vm.name)
 }

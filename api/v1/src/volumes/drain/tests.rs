@@ -194,7 +194,7 @@ fn volume_move_is_refused_unless_one_host_reaches_all_required_datastores() {
     assert_eq!(cell.destination(1, Some("far")), Err(apart.to_owned()));
     cell.container(1, "local");
     let without = "container db-1 also needs its own disk on local, and no host reaches both that \
-                   datastore and near";
+                   datastore and near; move the container with `berth migrate --datastore`";
     assert_eq!(cell.destination(1, Some("near")), Err(without.to_owned()));
     assert_eq!(cell.destination(1, Some("wide")), Ok(store("wide")));
 }

@@ -91,6 +91,7 @@ impl Fleet {
             | CommandBody::Reserve(_)
             | CommandBody::Migrate { .. }
             | CommandBody::MigrateDisks { .. }
+            | CommandBody::ReportDiskCopy(_)
             | CommandBody::ShutDownHost { .. }
             | CommandBody::RollMaintenance { .. }
             | CommandBody::CreateVolume(_)

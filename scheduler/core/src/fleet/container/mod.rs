@@ -212,6 +212,7 @@ impl Fleet {
             vm.restarts = Restarts::default();
             vm.failed_on = Box::default();
         });
+        self.cancel_copy_for_start(at, id);
         Ok(Change::ContainerChanged { container: id })
     }
 

@@ -158,6 +158,9 @@ impl Fleet {
         let (VmState::Waiting { ended, .. }, Some(datastore)) = (&vm.state, vm.datastore) else {
             return Err(Rejection::NotWaiting(id));
         };
+        if self.offline_copy_of(id).is_some() {
+            self.check_not_migrating(vm, "start")?;
+        }
         // Keep the end time of the previous run. A failed start does not count as a run.
         let ended = ended.as_ref().filter(|ended| ended.started_at.is_some());
         let ended_before = ended.map(|ended| ended.finished_at).or(vm.ended_before);

@@ -27,6 +27,7 @@ impl Fleet {
             && vm.spec.demand.datastore.is_none()
             && vm.spec.demand.host.is_none()
             && vm.reservation.is_none()
+            && self.migration_of(vm.id).is_none()
             && self.is_newer_than_restore(&vm.meta)
     }
 
@@ -36,6 +37,7 @@ impl Fleet {
         self.feature_level >= FeatureLevel::UNUSED_DELTAS
             && matches!(vm.state, VmState::Waiting { .. })
             && vm.spec.demand.datastore.is_none()
+            && self.offline_copy_of(vm.id).is_none()
             && self.has_empty_delta(vm)
     }
 
@@ -95,6 +97,7 @@ impl Fleet {
         volume.state == VolumeState::Planned
             && volume.epoch == Epoch(0)
             && volume.job.is_none()
+            && !self.is_copied_offline(volume.id)
             && self.is_newer_than_restore(&volume.meta)
     }
 

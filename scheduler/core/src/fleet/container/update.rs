@@ -140,6 +140,7 @@ impl Fleet {
                 return Err(Rejection::AlreadyRunning(id));
             }
         }
+        self.check_not_migrating(vm, "have its files accessed")?;
         self.check_volumes(vm)?;
         let (before, spec) = (vm.visited, Arc::clone(&vm.spec));
         let opened = self.open_volumes(at, &spec);

@@ -15,6 +15,7 @@ mod migrations_random;
 mod migrations_with_disks;
 mod networks;
 mod objects;
+mod offline_copies;
 mod oracle;
 mod parsers;
 mod place;

@@ -17,8 +17,9 @@ use berth_model::change::{Answer, Change};
 use berth_model::rejection::NameKind;
 use berth_model::volume::{SNAPSHOTS_MAX, series};
 use berth_model::{
-    ContainerId, ContainerSpec, DatastoreId, EndpointId, JobReport, JobState, Rejection, Timestamp,
-    VmState, Volume, VolumeId, VolumeJob, VolumePlace, VolumeSnapshot, VolumeState, VolumeWork,
+    ContainerId, ContainerSpec, DatastoreId, EndpointId, FeatureLevel, JobReport, JobState,
+    Rejection, Timestamp, VmState, Volume, VolumeId, VolumeJob, VolumePlace, VolumeSnapshot,
+    VolumeState, VolumeWork,
 };
 use std::sync::Arc;
 
@@ -216,8 +217,9 @@ impl Fleet {
         }
         self.check_takes_disks(to, volume.charge())?;
         self.check_free(datastore, volume.charge())?;
+        let moves_snapshots = self.feature_level >= FeatureLevel::HOST_GROUPS;
         match self.volume_holders(volume.id).next() {
-            Some((holder, _)) if !volume.snapshots.is_empty() => {
+            Some((holder, _)) if !volume.snapshots.is_empty() && !moves_snapshots => {
                 let names: Vec<&str> =
                     volume.snapshots.iter().map(|snapshot| snapshot.name.as_str()).collect();
                 let (holder, names) = (&holder.name, names.join(", "));

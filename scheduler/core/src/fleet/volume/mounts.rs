@@ -171,6 +171,7 @@ impl Fleet {
         let incarnation = self.incarnation;
         let mut any = false;
         for (id, writes) in spec.mounted() {
+            self.cancel_copies_of(at, id);
             let changes = self.volume(id).is_some_and(|volume| {
                 volume.datastore().is_some() && (writes || volume.state == VolumeState::Planned)
             });

@@ -90,7 +90,7 @@ impl World {
 
     fn move_disks(&mut self, with_volumes: bool) -> Result<(), Rejection> {
         let disks = DiskMove { container: vm_id(1), to: store_id(101), with_volumes };
-        let moves = moves_to_datastore(&self.cell.fleet, disks, (None, None))?;
+        let moves = moves_to_datastore(&self.cell.fleet, disks, (None, None), false)?;
         let reason = MigrationReason::new(Cause::Operator, "");
         self.cell.apply_as_system(CommandBody::MigrateDisks { moves, reason, disks }).map(drop)
     }

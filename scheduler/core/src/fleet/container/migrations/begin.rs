@@ -8,7 +8,7 @@
 use super::super::restarts::PAUSE_UNASKED_MS;
 use super::candidates::{MigrationCandidate, immovable};
 use super::copies::DiskTargets;
-use crate::fleet::admit::{LoadBasis, invalid};
+use crate::fleet::admit::invalid;
 use crate::fleet::container::own_stop;
 use crate::fleet::rules::{RuleMatch, least};
 use crate::fleet::volume::mounts::datastores_of_vm;
@@ -21,9 +21,9 @@ use berth_model::mobility::{
     Cause, DiskMove, Manner, Migration, MigrationBlocker, MigrationReason, Move,
 };
 use berth_model::{
-    ClusterId, ContainerId, ContainerVm, DatastoreId, Demand, FeatureLevel, Filter, Host, HostId,
-    NumaNodes, Placement, PlacementRefusal, PlacementSpec, Rejection, Reservation, ReservationId,
-    RuleKind, VmState, VolumeId,
+    Bytes, ClusterId, ContainerId, ContainerVm, DatastoreId, Demand, FeatureLevel, Filter, Host,
+    HostId, MilliCpus, NumaNodes, Placement, PlacementRefusal, PlacementSpec, Rejection,
+    Reservation, ReservationId, Resources, RuleKind, VmState, VolumeId,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -114,7 +114,9 @@ impl Fleet {
         id: VolumeId,
     ) -> Result<(), Rejection> {
         let what = "have a volume resized or run a volume job";
-        self.direct_users(id).try_for_each(|vm| self.check_not_migrating(vm, what))
+        let copying = self.migrations().filter(|open| open.copies.of_volume(id).is_some());
+        let copying = copying.filter_map(|open| self.container(open.container));
+        self.direct_users(id).chain(copying).try_for_each(|vm| self.check_not_migrating(vm, what))
     }
 
     /// Validates the moves of one command, except for the concurrency limits.
@@ -136,8 +138,12 @@ impl Fleet {
         let mut waiting: Vec<_> = checked.collect::<Result<_, _>>()?;
         if let Some(disks) = disks {
             let own = waiting.iter_mut().find(|(it, ..)| it.vm.id == disks.container);
-            let Some((candidate, _, Manner::Live)) = own else {
-                return Err(invalid("migration", "cold", "only a live migration moves disks"));
+            let Some((candidate, ..)) = own else {
+                return Err(invalid(
+                    "disk move",
+                    &disks.container.short(),
+                    "its container VM must migrate",
+                ));
             };
             self.check_disk_move(&candidate.vm, disks)?;
             candidate.disk_move = Some(disks);
@@ -163,10 +169,11 @@ impl Fleet {
             let (candidate, target, mode) = waiting.remove(position);
             let (reservation, copies) =
                 after.build_target_reservation(at, &candidate, (target, mode), admitted.len())?;
-            after.hold(reservation.clone(), &candidate.matched, 0);
+            after.hold_for_migration(reservation.clone(), 0);
             admitted.push(AdmittedMove { candidate, mode, reservation, copies });
         }
-        for AdmittedMove { candidate, .. } in &admitted {
+        for AdmittedMove { candidate, .. } in admitted.iter().filter(|it| !it.candidate.is_at_rest)
+        {
             let mut rules = candidate.matched.required.iter();
             if let Some(rule_match) = rules.find(|one| self.leaves_behind(&after, one, candidate)) {
                 let rule = rule_match.rule.name.clone();
@@ -185,6 +192,12 @@ impl Fleet {
         let vm = self.touchable(at, one.container)?;
         let target = self.host(one.to).ok_or(Rejection::NoSuchHost)?;
         let refuse = |why| immovable(vm, why);
+        if one.manner == Manner::Cold && self.is_at_rest(vm) {
+            let mut candidate = self.stopped_candidate(vm).map_err(refuse)?;
+            self.check_target_cluster(vm, target.cluster).map_err(refuse)?;
+            candidate.demand.cluster = None;
+            return Ok((candidate, one.to, one.manner));
+        }
         self.may_leave(vm).map_err(refuse)?;
         let mut candidate =
             self.migration_candidate(vm.id).ok_or_else(|| refuse(MigrationBlocker::NotRunning))?;
@@ -217,6 +230,10 @@ impl Fleet {
         let host = self.host(target).ok_or(Rejection::NoSuchHost)?;
         let targets = self.disk_targets(host, one, mode).map_err(|why| immovable(&one.vm, why))?;
         let DiskTargets { copies, disk, disks } = targets;
+        let is_repinned = one.vm.spec.demand.cluster.is_some_and(|pin| pin != host.cluster);
+        if one.is_at_rest && copies.is_empty() && !is_repinned {
+            return Err(immovable(&one.vm, MigrationBlocker::NotRunning));
+        }
         let id = ReservationId::of_migration(self.migrations.started_count + 1 + others as u64);
         if self.reservation(id).is_some() {
             return Err(Rejection::OtherReservation(id));
@@ -225,13 +242,25 @@ impl Fleet {
         // existing disks are already charged. Pin the reservation to the target host so that
         // failover planning does not move it, and give it the top priority so that it is not
         // preempted.
+        let (run, own_labels) = match one.is_at_rest {
+            true => (
+                Demand { cpu: MilliCpus(0), memory: Bytes::ZERO, ..Demand::default() },
+                BTreeMap::new(),
+            ),
+            false => (one.demand.clone(), one.vm.labels().clone()),
+        };
         let demand = Demand {
             disk,
             disks,
             datastore: None,
             host: Some(target),
             priority: Demand::PRIORITY_MAX,
-            ..one.demand.clone()
+            ..run
+        };
+        let charge = if one.is_at_rest {
+            Resources::default()
+        } else {
+            demand.charge(host.facts.vm_overhead)
         };
         let numa = self.choose_numa(host, &demand).unwrap_or(NumaNodes::NONE);
         let labels =
@@ -239,8 +268,8 @@ impl Fleet {
         let disks = copies.volumes.iter().map(|(_, datastore)| *datastore).collect();
         let reservation = Reservation {
             id,
-            charge: demand.charge(host.facts.vm_overhead),
-            wish: Arc::new(PlacementSpec { demand, labels: one.vm.labels().clone() }),
+            charge,
+            wish: Arc::new(PlacementSpec { demand, labels: own_labels }),
             gang: None,
             place: Placement { host: target, numa, delta: copies.delta, disks },
             expires_at: None,
@@ -257,13 +286,13 @@ impl Fleet {
         one: &MigrationCandidate,
         mode: Manner,
     ) -> Result<DiskTargets, MigrationBlocker> {
-        let transfer = if mode == Manner::Live { self.disk_transfer(host, one)? } else { None };
+        let transfer = self.disk_transfer(host, one, mode)?;
         let Some(transfer) = transfer else {
             let admitted =
-                self.admit_candidate(host, one, LoadBasis::Now).map(|()| DiskTargets::default());
+                self.admit_candidate(host, one, one.load_basis()).map(|()| DiskTargets::default());
             return admitted.map_err(|refusal| self.refused_by(host, &one.vm, refusal));
         };
-        let admitted = self.admits_with_copies(host, one, &transfer, LoadBasis::Now);
+        let admitted = self.admits_with_copies(host, one, &transfer, one.load_basis());
         let targets = admitted.and_then(|()| self.place_copies(host, one, &transfer));
         targets
             .map_err(|refusal| MigrationBlocker::Refused { host: host.facts.name.clone(), refusal })
@@ -278,8 +307,16 @@ impl Fleet {
         let unreachable =
             datastores_of_vm(vm).into_iter().find(|id| !host.facts.datastores.contains_key(id));
         if let Some(datastore) = unreachable.filter(|_| refusal.filter() == Filter::Datastores) {
-            let why = "disks are copied only by a live migration between hosts with the label \
-                 berth.mirrors; choose a host that can reach the datastore, or stop the container";
+            let why = match self.feature_level >= FeatureLevel::HOST_GROUPS {
+                true => {
+                    "a live migration copies disks only between hosts with the label berth.mirrors, and a \
+             cold one between hosts with berth.copies-disks; choose a host that can reach the datastore"
+                }
+                false => {
+                    "disks are copied only by a live migration between hosts with the label \
+              berth.mirrors; choose a host that can reach the datastore, or stop the container"
+                }
+            };
             return self.disk_stays(host, datastore, why.to_owned());
         }
         MigrationBlocker::Refused { host: host.facts.name.clone(), refusal }
@@ -414,7 +451,7 @@ impl Fleet {
         reason: MigrationReason,
     ) -> MigrationNumber {
         let AdmittedMove {
-            candidate: MigrationCandidate { vm, from, matched, .. },
+            candidate: MigrationCandidate { vm, from, is_at_rest, .. },
             mode,
             reservation,
             copies,
@@ -422,12 +459,12 @@ impl Fleet {
         let to = reservation.place.host;
         let migration = Migration { copies, ..self.new_record(at, &vm, [from, to], mode, reason) };
         let (number, spec_hash) = (migration.number, hash::placement_spec(&reservation.wish));
-        self.hold(reservation, &matched, spec_hash);
+        self.hold_for_migration(reservation, spec_hash);
         // Record the reservation as the cluster's latest placement, so that placements decided
         // concurrently without seeing it are rejected. This cannot fail, because no placement is
         // newer than the current log index.
         let _ = self.record_placement(Planned { at: at.index, by: 0 }, to);
-        if mode == Manner::Cold {
+        if mode == Manner::Cold && !is_at_rest {
             self.order_stop(at, vm.id, true);
         }
         self.migrations.put_open(vm.id, Some(Arc::new(migration)));
@@ -435,6 +472,11 @@ impl Fleet {
         self.mark_host(to, at.index);
         self.emit(at, vm.endpoint(), Subject::ContainerVm(vm.id), FleetEventKind::MigrationBegan);
         number
+    }
+
+    fn hold_for_migration(&mut self, reservation: Reservation, spec_hash: u64) {
+        let matched = self.matched(reservation.meta.endpoint, &reservation.wish.labels);
+        self.hold(reservation, &matched, spec_hash);
     }
 
     /// Builds a migration record with the next migration number.

@@ -39,6 +39,8 @@ pub(crate) struct MigrationCandidate {
     pub(super) delta: DatastoreId,
     /// Set if the migration is to move disks that the target host may reach.
     pub disk_move: Option<DiskMove>,
+    /// The VM is not running, so only its disks move, and it needs no capacity on the target.
+    pub(super) is_at_rest: bool,
     /// Whether all VMs that migrate together with this VM have the same target host. [`Origin`]
     /// describes this field and `brings_peers` in full.
     stays_together: bool,
@@ -46,6 +48,32 @@ pub(crate) struct MigrationCandidate {
 }
 
 impl MigrationCandidate {
+    pub(super) fn at_rest(
+        vm: Arc<ContainerVm>,
+        (from, cluster): (HostId, ClusterId),
+        matched: MatchedRules,
+        delta: DatastoreId,
+    ) -> MigrationCandidate {
+        MigrationCandidate {
+            demand: vm.spec.demand.clone(),
+            vm,
+            from,
+            cluster,
+            charge: Resources::default(),
+            matched,
+            delta,
+            disk_move: None,
+            is_at_rest: true,
+            stays_together: true,
+            brings_peers: false,
+        }
+    }
+
+    /// Returns the capacity with which a target host must admit the VM.
+    pub(super) const fn load_basis(&self) -> LoadBasis {
+        if self.is_at_rest { LoadBasis::Ever } else { LoadBasis::Now }
+    }
+
     /// Sets `stays_together` and `brings_peers` for candidates that migrate as one group.
     pub fn link(group: &mut [&mut MigrationCandidate], has_one_target: bool) {
         let is_near = |rule: &&RuleMatch| matches!(rule.kind(), RuleKind::Near { .. });
@@ -89,6 +117,7 @@ impl Fleet {
             demand,
             delta,
             disk_move: None,
+            is_at_rest: false,
             stays_together: true,
             brings_peers: false,
         })
@@ -162,6 +191,9 @@ impl Fleet {
     /// Removes a migrating VM from the placement rules' member counts and from its cluster's load,
     /// or adds the VM back.
     pub(super) fn count_at_source(&mut self, candidate: &MigrationCandidate, way: Way) {
+        if candidate.is_at_rest {
+            return;
+        }
         self.count_on_host(&candidate.matched, candidate.from, way);
         if self.host(candidate.from).is_some_and(is_available) {
             self.load(candidate.cluster, candidate.charge, way);
@@ -184,9 +216,8 @@ impl Fleet {
     pub(crate) fn unreached_disk(&self, host: &Host, vm: &ContainerVm) -> Option<MigrationBlocker> {
         let mut datastores = datastores_of_vm(vm).into_iter();
         let unreachable = datastores.find(|id| !host.facts.datastores.contains_key(id))?;
-        let why = "disks are copied only by a live migration, which needs a compatible CPU model in \
-both clusters; share a datastore between them, or recreate the container there and restore its \
-                   volumes from backups";
+        let why = "a cold migration copies disks only between hosts with the label berth.copies-disks; \
+                   upgrade both hosts, or share a datastore between them";
         Some(self.disk_stays(host, unreachable, why.to_owned()))
     }
 
@@ -292,7 +323,7 @@ both clusters; share a datastore between them, or recreate the container there a
             stays_together: one.stays_together,
             brings_peers: one.brings_peers,
         };
-        (self.feature_level >= FeatureLevel::VIOLATED_RULES).then_some(origin)
+        (self.feature_level >= FeatureLevel::VIOLATED_RULES && !one.is_at_rest).then_some(origin)
     }
 
     /// Builds the admission request for a migrating VM. The request names the system endpoint, so

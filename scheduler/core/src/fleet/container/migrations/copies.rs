@@ -1,4 +1,4 @@
-//! Storage migration: disks that a live migration copies because the target host cannot reach them,
+//! Storage migration: disks that a migration copies because the target host cannot reach them,
 //! or because a [`DiskMove`] names another datastore for them.
 //!
 //! Guarantees: during the migration, each disk is charged on both datastores. Afterwards the unused
@@ -7,15 +7,17 @@
 //! an earlier delta disk of the same container VM awaits deletion.
 
 use super::candidates::MigrationCandidate;
+use super::offline::copies_disks;
 use crate::fleet::admit::{AdmissionRequest, Delta, LoadBasis, invalid};
 use crate::fleet::volume::mounts::datastores_of_vm;
 use crate::fleet::{ApplyContext, Fleet};
 use berth_model::migration::{Copies, MIRRORS_LABEL, MOVES_DISKS_LABEL};
-use berth_model::mobility::{DiskMove, Migration, MigrationBlocker};
+use berth_model::mobility::{DiskMove, Manner, Migration, MigrationBlocker};
 use berth_model::stream::ImageTransferOrder;
 use berth_model::{
-    Bytes, ContainerId, ContainerVm, DatastoreId, Demand, DiskDemand, EndpointId, Host, JobState,
-    PlacementRefusal, Rejection, Timestamp, Volume, VolumeId, VolumeJob, VolumePlace, VolumeWork,
+    Bytes, ContainerId, ContainerVm, DatastoreId, Demand, DiskDemand, EndpointId, FeatureLevel,
+    Host, HostId, JobState, PlacementRefusal, Rejection, Timestamp, Volume, VolumeId, VolumeJob,
+    VolumePlace, VolumeWork,
 };
 use std::collections::BTreeMap;
 
@@ -60,18 +62,29 @@ impl Fleet {
         Err(invalid("datastore", &to.name, &rule))
     }
 
-    /// Returns `None` if no disk has to move, or if the source or the target does not support disk
-    /// mirroring.
+    /// Returns `None` if no disk has to move, or if the source or the target cannot copy disks in this mode.
     pub(crate) fn disk_transfer(
         &self,
         host: &Host,
         one: &MigrationCandidate,
+        mode: Manner,
     ) -> Result<Option<DiskTransfer>, MigrationBlocker> {
-        let mirrors = |host: &Host| host.facts.labels.contains_key(MIRRORS_LABEL);
+        let copies = |host: &Host| match mode {
+            Manner::Live => host.facts.labels.contains_key(MIRRORS_LABEL),
+            Manner::Cold => self.feature_level >= FeatureLevel::HOST_GROUPS && copies_disks(host),
+        };
         let is_unreachable = |id: &DatastoreId| !host.facts.datastores.contains_key(id);
-        let is_possible = mirrors(host) && self.host(one.from).is_some_and(mirrors);
+        let is_possible = copies(host) && self.host(one.from).is_some_and(copies);
         let to = one.disk_move.map(|disks| disks.to);
-        let is_capable = is_possible && host.facts.labels.contains_key(MOVES_DISKS_LABEL);
+        let is_capable = is_possible
+            && (mode == Manner::Cold || host.facts.labels.contains_key(MOVES_DISKS_LABEL));
+        if to.is_some() && !is_capable && mode == Manner::Cold {
+            let why = format!(
+                "{} or its source lacks the label berth.copies-disks; upgrade both hosts",
+                host.facts.name
+            );
+            return Err(MigrationBlocker::DiskCannotMove { why });
+        }
         if to.is_some() && !is_capable {
             return Err(MigrationBlocker::Unlike { host: host.facts.name.clone() });
         }
@@ -86,11 +99,12 @@ impl Fleet {
         let (mut demand, delta) =
             (one.demand.clone(), to.map_or(is_unreachable(&one.delta), |to| to != one.delta));
         if delta && demand.datastore.is_some() {
-            let why = "the container is pinned to that datastore; recreate it without the pin, or \
-                       stop it";
+            let why =
+                "the container is pinned to that datastore; remove the pin with `berth unpin`";
             return Err(stays(one.delta, why.to_owned()));
         }
-        if delta && self.awaits_clearing(host, one.vm.id) {
+        let source_is_clearing = mode == Manner::Cold && self.has_leftover(one.from, one.vm.id);
+        if delta && (source_is_clearing || self.awaits_clearing(host, one.vm.id)) {
             return Err(MigrationBlocker::Clearing { host: host.facts.name.clone() });
         }
         // `mounted()` lists the volumes in the same order as `demand.disks`, so the two can be
@@ -106,14 +120,22 @@ impl Fleet {
             if volumes_to.map_or(!is_unreachable(&home), |to| to == home) {
                 continue;
             }
-            if let Some(why) = self.copy_obstacle(volume, writes) {
+            let obstacle = match mode {
+                Manner::Live => self.mirror_obstacle(volume, writes),
+                Manner::Cold if volume.work().is_some() => {
+                    return Err(MigrationBlocker::VolumeBusy { volume: volume.name.clone() });
+                }
+                Manner::Cold => self.copy_obstacle(volume, host, one),
+            };
+            if let Some(why) = obstacle {
                 return Err(stays(home, why));
             }
             let class = self.datastore(home).map(|home| home.class.clone());
             let class = class.filter(|class| !class.is_empty() && volumes_to.is_none());
             let labels: BTreeMap<_, _> =
                 class.map(|class| ("class".to_owned(), class)).into_iter().collect();
-            *disk = DiskDemand { size: volume.size, labels, datastore: volumes_to, ..disk.clone() };
+            *disk =
+                DiskDemand { size: volume.charge(), labels, datastore: volumes_to, ..disk.clone() };
             volumes.push((position, volume.id));
         }
         Ok(Some(DiskTransfer { demand, delta, volumes }))
@@ -159,11 +181,14 @@ impl Fleet {
 
     /// After a successful migration, switches the container VM to the copies of its disks, and
     /// schedules the original disks for deletion.
-    pub(super) fn switch_to_copies(&mut self, at: ApplyContext, id: ContainerId, copies: &Copies) {
+    pub(super) fn switch_to_copies(
+        &mut self,
+        at: ApplyContext,
+        (id, source): (ContainerId, HostId),
+        copies: &Copies,
+    ) {
         let Some(vm) = self.containers.get(&id).cloned() else { return };
-        if let (Some(new), Some(old), Some((source, _))) =
-            (copies.delta, vm.datastore, vm.state.charged())
-        {
+        if let (Some(new), Some(old)) = (copies.delta, vm.datastore) {
             self.change_container(at, id, |vm| vm.datastore = Some(new));
             self.put_leftover(at, source, id, Some(old));
         }
@@ -214,10 +239,40 @@ impl Fleet {
         }
     }
 
-    /// Returns the reason why a volume cannot be copied, with a remedy, or `None` if it can be.
-    fn copy_obstacle(&self, volume: &Volume, writes: bool) -> Option<String> {
+    /// Returns the reason why a volume cannot be copied offline to `host`, with a remedy. Its other users
+    /// must be stopped, and able to start afterwards: their other disks are reachable too, or are being
+    /// drained.
+    fn copy_obstacle(
+        &self,
+        volume: &Volume,
+        host: &Host,
+        one: &MigrationCandidate,
+    ) -> Option<String> {
+        let drained = self.host(one.from).filter(|source| {
+            self.cluster(source.cluster).is_some_and(|cluster| cluster.drain.is_some())
+        });
+        let follows = |id: DatastoreId| {
+            [Some(host), drained].iter().flatten().any(|it| it.facts.datastores.contains_key(&id))
+                || self.datastore(id).is_some_and(|datastore| datastore.maintenance)
+        };
+        let mut others = self.direct_users(volume.id).filter(|other| other.id != one.vm.id);
+        let why = others.find_map(|other| {
+            let volumes = other.spec.mounted().into_keys().filter(|id| *id != volume.id);
+            let mut disks = volumes.filter_map(|id| self.volume(id)?.datastore()).chain(other.datastore);
+            if other.state.charged().is_some() || self.migration_of(other.id).is_some() {
+                Some(format!("is in use by {}; stop that container", other.name))
+            } else {
+                let why = || format!("also belongs to {}, whose other disks would be out of reach; remove that container, or drain the datastore", other.name);
+                (!disks.all(follows)).then(why)
+            }
+        });
+        Some(format!("its volume {} {}", volume.name, why?))
+    }
+
+    /// Returns the reason why a live migration cannot mirror a volume, with a remedy.
+    fn mirror_obstacle(&self, volume: &Volume, writes: bool) -> Option<String> {
         let why = if !volume.snapshots.is_empty() {
-            "has snapshots, which a migration does not copy; remove them"
+            "has snapshots, which a live migration does not copy; remove them"
         } else if self.direct_users(volume.id).nth(1).is_some() {
             "is also used by another container; remove that container"
         } else if !writes {
@@ -227,7 +282,7 @@ impl Fleet {
         };
         let name = &volume.name;
         Some(format!(
-            "its volume {name} {why}, or stop the container and move the volume separately"
+            "its volume {name} {why}, use a cold migration, or move the volume separately"
         ))
     }
 

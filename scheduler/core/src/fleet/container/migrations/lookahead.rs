@@ -47,7 +47,7 @@ impl Fleet {
             if let Some((_, Some(reservation))) = fleet.take_open(at, open.container)
                 && open.cancelled.is_none()
             {
-                fleet.switch_to_copies(at, open.container, &open.copies);
+                fleet.switch_to_copies(at, (open.container, open.from), &open.copies);
                 fleet.move_run_to(at, open.container, &reservation);
             }
         }
@@ -69,7 +69,11 @@ impl Fleet {
         let admitted_moves = self.admit_moves(at, moves, disks)?;
         let mut fleet = self.clone();
         for admitted in admitted_moves {
-            fleet.switch_to_copies(at, admitted.candidate.vm.id, &admitted.copies);
+            fleet.switch_to_copies(
+                at,
+                (admitted.candidate.vm.id, admitted.candidate.from),
+                &admitted.copies,
+            );
             fleet.move_run_to(at, admitted.candidate.vm.id, &admitted.reservation);
         }
         Ok(fleet)

@@ -12,7 +12,7 @@
 //! count it once. Only the two nodes decide the outcome of a live migration, and neither receives
 //! an order to end the run before they have decided.
 //!
-//! Does not: choose container VMs or targets; `mobility` does.
+//! Does not: choose container VMs or targets; `mobility` does. `offline` has the cold migrations that copy disks.
 
 mod begin;
 mod candidates;
@@ -20,9 +20,11 @@ mod copies;
 mod drains;
 mod groups;
 mod lookahead;
+mod offline;
 mod outcomes;
 
 pub(crate) use candidates::{MigrationCandidate, immovable};
+pub(crate) use copies::DiskTransfer;
 
 use crate::fleet::Fleet;
 use crate::fleet::hash::{self, HashSum};
@@ -146,7 +148,8 @@ impl Fleet {
             let vm = self.container(migration.container).filter(|vm| vm.epoch == migration.epoch);
             let source = vm.and_then(|vm| vm.state.charged()).map(|(host, _)| host);
             let target = self.room_of(migration).map(|held| held.place.host);
-            if (source, target) != (Some(migration.from), Some(migration.to)) {
+            let is_at_rest = vm.is_some() && self.offline_copy_of(migration.container).is_some();
+            if !is_at_rest && source != Some(migration.from) || target != Some(migration.to) {
                 return Err(format!("{migration:?} has {source:?} and {target:?} as its ends"));
             }
         }

@@ -87,6 +87,9 @@ impl Fleet {
                     ChangedPart::MigrationCancelled,
                 );
             }
+            Manner::Cold if self.offline_copy_of(id).is_some() => {
+                self.end_on_source_and_drop_copies(at, id, why);
+            }
             Manner::Cold => self.end_on_source(at, id, why),
         }
         true
@@ -103,7 +106,7 @@ impl Fleet {
             return false;
         }
         let Some((migration, Some(reservation))) = self.take_open(at, id) else { return false };
-        self.switch_to_copies(at, id, &migration.copies);
+        self.switch_to_copies(at, (id, migration.from), &migration.copies);
         self.repin(at, id, migration.cluster);
         self.move_run_to(at, id, &reservation);
         self.record_outcome(at, migration, MigrationOutcome::Moved(cost));
@@ -181,6 +184,9 @@ impl Fleet {
             return;
         };
         let vm = self.container(id).filter(|vm| vm.epoch == epoch);
+        if vm.is_some() && self.offline_copy_of(id).is_some() {
+            return;
+        }
         let waits = vm.is_some_and(|vm| matches!(vm.state, VmState::Waiting { .. }));
         let on_source = vm.filter(|vm| vm.state.charged().is_some_and(|(host, _)| host == from));
         let can_continue = on_source.map(|vm| match mode {
@@ -194,6 +200,9 @@ impl Fleet {
             }
             None if waits && mode == Manner::Cold => {
                 self.migrations.due.insert(id);
+            }
+            None if self.migration_of(id).is_some_and(|open| self.copies_offline(open)) => {
+                self.end_on_source_and_drop_copies(at, id, "its container VM was removed");
             }
             None => self.end_on_source_and_drop_copies(at, id, "its run ended on the source"),
         }
@@ -234,7 +243,12 @@ impl Fleet {
 
     /// Ends a migration whose VM is known never to have resumed on the target, and discards the
     /// disk copies.
-    fn end_on_source_and_drop_copies(&mut self, at: ApplyContext, id: ContainerId, why: &str) {
+    pub(super) fn end_on_source_and_drop_copies(
+        &mut self,
+        at: ApplyContext,
+        id: ContainerId,
+        why: &str,
+    ) {
         if let Some(open) = self.migrations.open.get(&id).cloned() {
             self.end_on_source(at, id, why);
             self.drop_copies(at, &open);
@@ -270,7 +284,7 @@ impl Fleet {
         Some((migration, reservation.map(|reservation| Reservation::clone(&reservation))))
     }
 
-    fn record_outcome(
+    pub(super) fn record_outcome(
         &mut self,
         at: ApplyContext,
         migration: Migration,

@@ -3,9 +3,11 @@
 use super::*;
 use berth_model::cell_balancing::CellBalancing;
 use berth_model::container::disk_limits::DiskLimits;
+use berth_model::disk_copy::DiskCopyReport;
+use berth_model::migration::{MigrationNumber, Progress};
 use berth_model::mobility::{Cause, DiskMove, MigrationReason};
 use berth_model::rolling::{HostStep, RollingOptions, RollingStep};
-use berth_model::{Admission, ChangedPart, Record, Setting};
+use berth_model::{Admission, Bytes, ChangedPart, Epoch, Incarnation, Record, Setting, Timestamp};
 use berth_wire::codec::encode;
 
 #[test]
@@ -38,6 +40,17 @@ fn level_12_encodings_are_stable() {
     let mut cell = Cell::mobile(1);
     cell.time = 1000;
     cell.apply_as_system(start.clone()).unwrap();
+    let (container, number) = (vm_id(1), MigrationNumber { incarnation: Incarnation(1), count: 2 });
+    let reports = [
+        DiskCopyReport::Progress {
+            container,
+            number,
+            progress: Progress { left: Bytes(3), total: Bytes(4) },
+        },
+        DiskCopyReport::Copied { container, number, sent: Bytes(3) },
+        DiskCopyReport::Failed { container, number, why: text() },
+        DiskCopyReport::VolumeCopied { id: volume_id(1), since: Timestamp(2), epoch: Epoch(3) },
+    ];
     let all = [
         encode(&[CommandBody::DrainHosts { hosts: [host].into() }, change, start]),
         encode(&(steps, host_steps)),
@@ -50,6 +63,7 @@ fn level_12_encodings_are_stable() {
         encode(&Setting::DiskLimits(DiskLimits::from_rates([Some(1), None, Some(2), Some(3)]))),
         encode(cell.fleet.extension(&Record::Cluster(CLUSTER))),
         encode(&(Admission::DomainFailure { level: text() }, ChangedPart::RollingMaintenance)),
+        encode(&reports.map(CommandBody::ReportDiskCopy)),
     ];
     expect![[r#"
         57011001010101010101010101010101010101580110010101010101010101010101010101010101010161010161591001010101010101010101010101010101000110010101010101010101010101010101010afb100e1e0001

@@ -73,32 +73,33 @@ fn host_commands() -> impl Strategy<Value = CommandBody> {
     let stores = prop::collection::vec(store(), 0..3);
     let supply = (0..3_u64, prop::option::of(0..2_u8), 0..3_usize, labels());
     prop_oneof![
-        1 => any::<bool>().prop_map(|new| if new { found_cell() } else { bootstrap() }),
-        5 => (host(), any::<bool>(), stores, 0..6_u64, supply).prop_map(
-            |(n, main, stores, cpus, (gpus, rack, nodes, labels))| {
-                let mut facts = migrating(switched(n, storing(n, &stores)));
-                facts.cluster = if main { "main" } else { "side" }.to_owned();
-                facts.capacity =
-                    Resources { cpu: MilliCpus::whole(cpus), memory: Bytes::gib(cpus) };
-                facts.labels.extend(labels);
-                let supply = &mut facts.supply;
-                supply.networks.extend((n > 1).then(|| "lan".to_owned()));
-                supply.resources.insert("gpu".to_owned(), gpus);
-                supply.domain =
-                    rack.map(|n| ("rack".to_owned(), n.to_string())).into_iter().collect();
-                let capacity = Resources { cpu: MilliCpus::whole(2), memory: Bytes::gib(2) };
-                supply.numa = (0..nodes).map(|id| NumaNode { id: id as u16, capacity }).collect();
-                CommandBody::HostSeen { host: host_id(n), facts: Box::new(facts) }
-            }
-        ),
-        1 => host().prop_map(|n| CommandBody::HostSilent { host: host_id(n) }),
-        1 => (host(), any::<bool>()).prop_map(|(n, maintenance)| {
-            CommandBody::SetMaintenance { host: host_id(n), maintenance }
-        }),
-        1 => host().prop_map(|n| CommandBody::RemoveHost { host: host_id(n) }),
-        2 => store().prop_map(|n| new_image(&["busybox:latest"], n)),
-        1 => image_change(),
-    ]
+            1 => any::<bool>().prop_map(|new| if new { found_cell() } else { bootstrap() }),
+            5 => (host(), any::<bool>(), stores, 0..6_u64, supply).prop_map(
+                |(n, main, stores, cpus, (gpus, rack, nodes, labels))| {
+                    let mut facts = migrating(switched(n, storing(n, &stores)));
+                    facts.cluster = if main { "main" } else { "side" }.to_owned();
+                    facts.capacity =
+                        Resources { cpu: MilliCpus::whole(cpus), memory: Bytes::gib(cpus) };
+                    facts.labels.extend(labels);
+    facts.labels.insert(berth_model::disk_copy::COPIES_DISKS_LABEL.to_owned(), "1".to_owned());
+                    let supply = &mut facts.supply;
+                    supply.networks.extend((n > 1).then(|| "lan".to_owned()));
+                    supply.resources.insert("gpu".to_owned(), gpus);
+                    supply.domain =
+                        rack.map(|n| ("rack".to_owned(), n.to_string())).into_iter().collect();
+                    let capacity = Resources { cpu: MilliCpus::whole(2), memory: Bytes::gib(2) };
+                    supply.numa = (0..nodes).map(|id| NumaNode { id: id as u16, capacity }).collect();
+                    CommandBody::HostSeen { host: host_id(n), facts: Box::new(facts) }
+                }
+            ),
+            1 => host().prop_map(|n| CommandBody::HostSilent { host: host_id(n) }),
+            1 => (host(), any::<bool>()).prop_map(|(n, maintenance)| {
+                CommandBody::SetMaintenance { host: host_id(n), maintenance }
+            }),
+            1 => host().prop_map(|n| CommandBody::RemoveHost { host: host_id(n) }),
+            2 => store().prop_map(|n| new_image(&["busybox:latest"], n)),
+            1 => image_change(),
+        ]
 }
 
 fn image_change() -> impl Strategy<Value = CommandBody> {

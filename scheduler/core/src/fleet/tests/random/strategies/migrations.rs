@@ -4,6 +4,7 @@ use super::*;
 use crate::fleet::Fleet;
 use berth_model::Incarnation;
 use berth_model::availability::ShutdownPolicy;
+use berth_model::disk_copy::DiskCopyReport;
 use berth_model::migration::{MigrationCost, MigrationNumber};
 use berth_model::mobility::Manner;
 use berth_model::rolling::{HostStep, RollingOptions, RollingStep};
@@ -13,7 +14,7 @@ pub fn migration_commands() -> impl Strategy<Value = CommandBody> {
     let hosts = || prop::collection::btree_set(host().prop_map(host_id), 1..3);
     let policy = prop::option::of(Just(ShutdownPolicy::Migrate));
     prop_oneof![
-        6 => (prop::collection::vec((vm(), host()), 1..3), mode)
+        6 => (prop::collection::vec((vm(), host()), 1..3), mode.clone())
             .prop_map(|(moves, mode)| migrate(&moves, mode)),
         1 => vm().prop_map(|n| CommandBody::CancelMigration { container: vm_id(n) }),
         1 => host().prop_map(|n| CommandBody::DrainHost { host: host_id(n) }),
@@ -34,9 +35,16 @@ pub fn migration_commands() -> impl Strategy<Value = CommandBody> {
             };
             CommandBody::RollMaintenance { cluster: CLUSTER, step }
         }),
-        2 => (vm(), host(), 100..103_u8, any::<bool>()).prop_map(|(n, to, store, with_volumes)| {
+        2 => (vm(), any::<bool>()).prop_map(|(n, is_done)| {
+            let (container, number) = (vm_id(n), MigrationNumber { incarnation: Incarnation(0), count: 0 });
+            CommandBody::ReportDiskCopy(match is_done {
+                true => DiskCopyReport::Copied { container, number, sent: berth_model::Bytes::ZERO },
+                false => DiskCopyReport::Failed { container, number, why: "x".to_owned() },
+            })
+        }),
+        4 => (vm(), host(), 100..103_u8, any::<bool>(), mode).prop_map(|(n, to, store, with_volumes, mode)| {
             let disks = berth_model::mobility::DiskMove { container: vm_id(n), to: store_id(store), with_volumes };
-            let CommandBody::Migrate { moves, reason } = migrate(&[(n, to)], Manner::Live) else { unreachable!() };
+            let CommandBody::Migrate { moves, reason } = migrate(&[(n, to)], mode) else { unreachable!() };
             CommandBody::MigrateDisks { moves, reason, disks }
         }),
         1 => (host(), any::<bool>(), policy).prop_map(|(n, reboot, policy)| {
@@ -57,6 +65,14 @@ pub fn migration_commands() -> impl Strategy<Value = CommandBody> {
 /// Sets the migration number in each reported outcome to that of the VM's open migration, as a real
 /// node would.
 pub fn with_migration_number(fleet: &Fleet, mut command: Command) -> Command {
+    if let CommandBody::ReportDiskCopy(
+        DiskCopyReport::Copied { container, number, .. }
+        | DiskCopyReport::Failed { container, number, .. },
+    ) = &mut command.body
+        && let Some(open) = fleet.offline_copies().next()
+    {
+        (*container, *number) = (open.container, open.number);
+    }
     if let CommandBody::Observe { facts, .. } = &mut command.body {
         for fact in facts {
             if let Fact::VmMoved { container, number, .. }
