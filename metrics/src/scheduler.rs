@@ -471,7 +471,7 @@ mod tests {
         SchedulerMetrics::register(&registry).unwrap();
         assert!(SchedulerMetrics::register(&registry).is_err());
         let families = registry.gather();
-        assert_eq!(families.len(), 45);
+        assert_eq!(families.len(), 47);
         for family in &families {
             let name = family.name();
             assert!(

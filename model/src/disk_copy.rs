@@ -17,13 +17,17 @@ use serde::{Deserialize, Serialize};
 /// Label of hosts whose nodes support offline disk copies.
 pub const COPIES_DISKS_LABEL: &str = "berth.copies-disks";
 
+/// The end of a target's error if it has the disk from another move. That disk must be kept.
+pub const TARGET_OCCUPIED: &str = "already holds a disk; delete it";
+
 /// The order that both nodes of a copy receive.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskCopy {
     pub disk: StoredDisk,
     pub from: DatastoreId,
     pub to: DatastoreId,
-    /// Identifies the move. A target that has a complete copy with this token keeps it.
+    /// Identifies the move. A target that has a complete copy with this token keeps it. Empty if the source has
+    /// no files: any complete copy then counts, as after a restore of the cell from before an earlier move.
     pub token: String,
 }
 
@@ -62,6 +66,8 @@ pub enum DiskCopyReport {
         container: ContainerId,
         number: MigrationNumber,
         why: String,
+        /// The target had a delta disk before the migration.
+        keeps_delta: bool,
     },
     /// The volume, as it was in `epoch`, is complete and durable on the target of its job `since`.
     VolumeCopied {

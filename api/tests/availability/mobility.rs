@@ -4,7 +4,10 @@ use super::*;
 use berth_client::view::{HostPatch, MigrationsView};
 use berth_client::view::{LeavingState, MigrationRequest, MigrationView, ShutdownRequest};
 use berth_model::availability::ShutdownPolicy;
+use berth_model::cluster::host::DatastoreFacts;
 use berth_model::mobility::{Cause, Manner};
+use berth_model::volume::StorePlace;
+use berth_model::{Bytes, DatastoreId, FeatureLevel};
 
 async fn join(cell: &Cell, number: usize) -> node::Node {
     let mut facts = node::facts(number, SMALL);
@@ -140,6 +143,34 @@ fn balancing_advice_migrates_nothing_until_applied() {
         let [number] = applied.proposals[0].begun[..] else { panic!("{applied:?}") };
         let moved = client.await_migration(number, 20).await.unwrap();
         assert_eq!((&*moved.state, &*moved.to, moved.cause), ("moved", "host-2", Cause::Balance));
+    });
+}
+
+#[test]
+fn cell_plan_moves_a_volume_off_a_full_datastore_once_it_is_applied() {
+    with_cell(0, |cell| async move {
+        let (mut facts, client) = (node::facts(1, SMALL), client(&cell));
+        let spare =
+            DatastoreFacts { name: "spare".to_owned(), ..facts.datastores[&node::SHARED].clone() };
+        facts.datastores.entry(node::SHARED).and_modify(|it| it.free = Bytes::gib(150));
+        facts.datastores.insert(DatastoreId::from_bytes([9; 16]), spare);
+        let _node = cell.join(facts).await;
+        cell.until(|fleet| fleet.feature_level() == FeatureLevel::NEWEST).await;
+        cell.load_busybox().await;
+        let (class, folder) = ("ssd".to_owned(), "default".to_owned());
+        cell.set_store("default", StorePlace::Class { class, folder }).await;
+        let admin = cell.admin().await;
+        admin.v1("POST /datastores/spare/drain", json!({})).await.expect(200);
+        run(&cell, "db", json!({ "HostConfig": { "Binds": ["data:/data"] } })).await;
+        admin.v1("PATCH /datastores/spare", json!({ "maintenance": false })).await.expect(200);
+
+        let plan = client.cell_plan().await.unwrap();
+        let [one] = &plan.moves[..] else { panic!("{plan:?}") };
+        assert_eq!([&one.name, &one.from, &one.to], ["default/data", "shared", "spare"]);
+        assert_eq!((&*one.reason, one.started), ("shared is above 80 % of its space", false));
+        assert_eq!(cell.fleet().busy_volumes().count(), 0);
+        assert!(client.balance_cell(&NONE).await.unwrap().moves[0].started);
+        cell.until(|fleet| fleet.volumes().all(|it| it.datastore() != Some(node::SHARED))).await;
     });
 }
 

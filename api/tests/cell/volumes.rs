@@ -71,6 +71,7 @@ pub fn reply_to(
             deleted.insert(volume, epoch);
             Vec::new()
         }
+        VolumeStreamRequest::KeepCopy { .. } => Vec::new(),
         VolumeStreamRequest::Find => vec![encode_output(&Vec::<Volume>::new())],
         VolumeStreamRequest::Work { volume, .. }
         | VolumeStreamRequest::LimitedWork { volume, .. } => {

@@ -96,7 +96,7 @@ function Actions({ vm }: { vm: Vm }): JSX.Element | null {
       <Action verb="Start" of={vm.name} hidden={phase !== "created" && phase !== "exited"} run={change("start", "Starting")}>
         <p>The scheduler chooses a host and starts it there.</p>
       </Action>
-      <Action verb="Migrate" of={vm.name} hidden={!seesCell || phase !== "running" || !!vm.migration} run={(progress, form) => migrate(vm, form, progress)}>
+      <Action verb="Migrate" of={vm.name} hidden={!seesCell || !["running", "created", "exited"].includes(phase) || !!vm.migration} run={(progress, form) => migrate(vm, form, progress)}>
         <Target vm={vm} />
       </Action>
       <Action verb="Stop" of={vm.name} danger hidden={!["waiting", "starting", "running"].includes(phase)} run={change("stop", "Stopping")}>
@@ -108,33 +108,39 @@ function Actions({ vm }: { vm: Vm }): JSX.Element | null {
 
 function Target({ vm }: { vm: Vm }): JSX.Element {
   const [text, setText] = useState("");
+  const isRunning = vm.state.phase === "running";
   const search = useDebounced(text.trim());
   const query = { search, cluster: search ? undefined : (vm.cluster ?? undefined), condition: "connected", fields: "name", sort: "name", limit: 20 };
   const hosts = useData<List<{ name: string }>>("/v1/hosts", query).data?.items ?? [];
   return (
     <>
-      <p>It moves from {vm.host} to another host while it runs.</p>
+      <p>{isRunning ? `It moves from ${vm.host} to another host while it runs.` : "Only its disks move."}</p>
       <label class="field">
         Target host
         <input name="to" list="hosts" placeholder="The best host" autocomplete="off" value={text} onInput={(event) => setText(event.currentTarget.value)} />
       </label>
       <datalist id="hosts">{hosts.filter(({ name }) => name !== vm.host).map(({ name }) => <option value={name} />)}</datalist>
-      <label><input type="checkbox" name="cold" /> Stop it and start it there instead</label>
+      <label class="field">
+        Target datastore
+        <input name="datastore" placeholder={isRunning ? "Keep the disks where they are" : ""} required={!isRunning} autocomplete="off" />
+      </label>
+      {isRunning && <label><input type="checkbox" name="cold" /> Stop it and start it there instead</label>}
     </>
   );
 }
 
 async function migrate(vm: Vm, form: FormData, progress: Progress): Promise<string> {
-  const body = { to: String(form.get("to")).trim() || undefined, cold: form.has("cold") };
+  const [to, datastore] = ["to", "datastore"].map((field) => String(form.get(field)).trim() || undefined);
+  const body = { to, datastore, cold: form.has("cold") };
   const { migrations } = await post<Api["MigrationsView"]>(v1`/container-vms/${vm.id}/migrate`, body);
   let migration = migrations.find((it) => it.container === vm.id);
   while (migration && !migration.ended_at_ms && progress.isWatched()) {
-    const { to, left_bytes: left, total_bytes: total, number } = migration;
-    progress.report(`Migrating to ${to}${left ? `, ${bytes(left)} left` : ""}…`, total ? 1 - (left ?? 0) / total : undefined);
+    const { left_bytes: left, total_bytes: total, number } = migration;
+    progress.report(`Migrating to ${datastore ?? migration.to}${left ? `, ${bytes(left)} left` : ""}…`, total ? 1 - (left ?? 0) / total : undefined);
     await pause(500);
     migration = await get<Api["MigrationView"]>(v1`/migrations/${number}`);
   }
   if (migration?.state !== "moved") throw new ApiError(`It was not migrated: ${migration?.why}`, 409);
   const downtime = typeof migration.downtime_ms === "number" ? ` It was paused for ${duration(migration.downtime_ms)}.` : "";
-  return `${vm.name} moved to ${migration.to}.${downtime}`;
+  return `${vm.name} moved to ${datastore ?? migration.to}.${downtime}`;
 }

@@ -235,7 +235,10 @@ impl StreamRequest {
             StreamRequest::SendDisk(_)
             | StreamRequest::ReceiveDisk(_)
             | StreamRequest::BaseDiskReaders { .. }
-            | StreamRequest::Volumes { ask: VolumeStreamRequest::LimitedWork { .. }, .. } => 8,
+            | StreamRequest::Volumes {
+                ask: VolumeStreamRequest::LimitedWork { .. } | VolumeStreamRequest::KeepCopy { .. },
+                ..
+            } => 8,
             StreamRequest::Errand { errand: operation, .. }
             | StreamRequest::Visit { errand: operation, .. }
                 if operation.is_offline_copy() =>
@@ -296,6 +299,9 @@ pub enum VolumeStreamRequest {
     Work { volume: Box<Volume>, holder: Option<(ContainerId, Epoch)> },
     /// Like `Work`, but a move copies at most `bandwidth` bytes per second.
     LimitedWork { volume: Box<Volume>, holder: Option<(ContainerId, Epoch)>, bandwidth: Bytes },
+    /// Protects the offline copy of a volume from deletion, because the cell has switched to it and is about to
+    /// delete the disk on `source`. Answered with `End`.
+    KeepCopy { volume: VolumeId, source: DatastoreId },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -193,6 +193,7 @@ fn volume_stream_request_encoding_is_stable() {
         VolumeStreamRequest::Find,
         VolumeStreamRequest::Work { volume: volume.clone(), holder: Some((CONTAINER, Epoch(3))) },
         VolumeStreamRequest::LimitedWork { volume, holder: None, bandwidth: Bytes(2) },
+        VolumeStreamRequest::KeepCopy { volume: VOLUME, source: DATASTORE },
     ];
     check(
         &requests,

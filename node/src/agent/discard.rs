@@ -57,16 +57,15 @@ pub fn sweep(datastore: &Datastore) -> io::Result<usize> {
 }
 
 impl Agent {
-    /// Makes the agent discard a container again if its order now names another datastore. That happens when
-    /// a container is removed right after its disk has moved.
+    /// Makes the agent discard a container again if it has a new order to do so. That happens when a container
+    /// is removed or moved right after its disk has moved.
     pub(super) fn forget_other_discards(&mut self) {
         let (local, assignment) = (&mut self.local, self.assignment.as_deref());
-        self.discarded_from.retain(|container, datastore| match local.get(container) {
+        self.discard_orders.retain(|container, done| match local.get(container) {
             Some(LocalVm::Discarding) => true,
             Some(LocalVm::Discarded { .. }) => {
                 let order = assignment.and_then(|it| it.vms.get(container));
-                let is_other =
-                    order.is_some_and(|it| it.want == Want::Discard && it.datastore != *datastore);
+                let is_other = order.is_some_and(|it| it.want == Want::Discard && it != done);
                 if is_other {
                     local.remove(container);
                 }

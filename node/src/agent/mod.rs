@@ -111,8 +111,8 @@ pub struct Agent {
     inspections: BTreeMap<ContainerId, inspection::InspectionVm>,
     /// Container directories whose deletion failed and will be retried.
     failed_discards: BTreeMap<ContainerId, DatastoreId>,
-    /// The datastore from which each `Discarded` container's directory was deleted.
-    discarded_from: BTreeMap<ContainerId, DatastoreId>,
+    /// The order under which each `Discarded` container's directory was deleted.
+    discard_orders: BTreeMap<ContainerId, berth_model::VmOrder>,
     unsent: Vec<Fact>,
     /// Number of runs recently found to have ended with a host failure. While it is nonzero, the
     /// reports in `unsent` are held back, so that these exits reach the leader in one batch.
@@ -154,7 +154,7 @@ impl Agent {
                 forgotten: VecDeque::new(),
                 inspections: BTreeMap::new(),
                 failed_discards: BTreeMap::new(),
-                discarded_from: BTreeMap::new(),
+                discard_orders: BTreeMap::new(),
                 unsent: Vec::new(),
                 report_delays: 0,
                 roll_call_pending: false,
@@ -243,7 +243,8 @@ impl Agent {
             DiffStep::Discard { container, datastore } => {
                 self.local.insert(container, LocalVm::Discarding);
                 self.departed.remove(&container);
-                self.discarded_from.insert(container, datastore);
+                let order = self.assignment.as_ref().and_then(|it| it.vms.get(&container));
+                self.discard_orders.extend(order.map(|order| (container, order.clone())));
                 self.discard(container, datastore, context);
             }
             DiffStep::ReportExit { container, epoch } => {

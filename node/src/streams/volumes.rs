@@ -56,6 +56,11 @@ pub async fn serve(
             send_result(link, blocking(move || volumes::delete(trash_path).map(|()| Vec::new())))
                 .await;
         }
+        (VolumeStreamRequest::KeepCopy { volume, source }, Ok(datastore)) => {
+            let keep =
+                move || volumes::mirror_copy::keep(&datastore.volume(&folder, volume), source);
+            send_result(link, blocking(move || keep().map(|()| Vec::new()))).await;
+        }
         (VolumeStreamRequest::Find, Ok(datastore)) => {
             send_result(link, find(context, datastore, folder)).await
         }

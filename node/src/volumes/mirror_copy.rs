@@ -76,6 +76,15 @@ pub(crate) fn mark_leaving(directory: &Path, home: DatastoreId) -> io::Result<()
     sync_directory(directory)
 }
 
+/// Undoes [`mark_leaving`] for the datastore `source`.
+pub(crate) fn keep(directory: &Path, source: DatastoreId) -> io::Result<()> {
+    if has_left(directory, source)? {
+        super::remove_files(directory, |name| name == LEAVING_LINK)?;
+        sync_directory(directory)?;
+    }
+    Ok(())
+}
+
 impl MirrorCopy {
     /// Marks the source volume as moving to another datastore. Call this before sending any of the
     /// volume's data. The marker is a symlink, which needs no data block, so a volume can leave a

@@ -44,8 +44,12 @@ fn orphaned_disks(fleet: &Fleet, host: HostId) -> impl Iterator<Item = (Containe
         |id, datastore| fleet.container(id).and_then(|vm| vm.datastore) == Some(datastore);
     let reachable =
         fleet.leftovers_on(host).filter(move |(id, on)| reaches(*on) && !is_in_use(*id, *on));
-    reachable
-        .map(|(id, datastore)| (id, VmOrder { epoch: Epoch(0), datastore, want: Want::Discard }))
+    // The epoch lets the node tell apart the orders for two moves that failed in quick succession.
+    reachable.map(move |(id, datastore)| {
+        let copy = fleet.last_delta_copy(id).filter(|it| it.manner == Manner::Cold);
+        let epoch = Epoch(copy.map_or(0, |it| it.number.count));
+        (id, VmOrder { epoch, datastore, want: Want::Discard })
+    })
 }
 
 /// Returns the assignment entry of `vm` for the source or target host of its live migration. Any

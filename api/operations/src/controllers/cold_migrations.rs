@@ -8,7 +8,7 @@ use crate::listener::stopped;
 use crate::streams::StreamError;
 use berth_model::Bytes;
 use berth_model::command::CommandBody;
-use berth_model::disk_copy::{DiskCopy, DiskCopyReport, StoredDisk};
+use berth_model::disk_copy::{DiskCopy, DiskCopyReport, StoredDisk, TARGET_OCCUPIED};
 use berth_model::migration::{MigrationNumber, Progress};
 use berth_model::mobility::Migration;
 use berth_model::stream::StreamRequest;
@@ -102,7 +102,11 @@ async fn migrate(controllers: Arc<Controllers>, copies: Vec<DiskCopy>, migration
     let report = tokio::select! {
         copied = copying => match copied {
             Ok(sent) => DiskCopyReport::Copied { container, number, sent },
-            Err(error) => DiskCopyReport::Failed { container, number, why: error.to_string() },
+            Err(error) => {
+                let why = error.to_string();
+                let keeps_delta = why.ends_with(&format!("{container} {TARGET_OCCUPIED}"));
+                DiskCopyReport::Failed { container, number, why, keeps_delta }
+            }
         },
         never = reporting => match never {},
     };

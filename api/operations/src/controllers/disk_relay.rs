@@ -103,8 +103,12 @@ impl Relay<'_> {
     }
 
     async fn copy(&self, target: &Host, source: OpenSource<'_>) -> Result<(), RelayError> {
-        let OpenSource { copy, host, stream: (mut start, mut chunks), .. } = source;
-        let request = StreamRequest::ReceiveDisk(Box::new(copy.clone()));
+        let OpenSource { copy, host, size, stream: (mut start, mut chunks) } = source;
+        let mut copy = Box::new(copy.clone());
+        if size == Bytes::ZERO {
+            copy.token.clear();
+        }
+        let request = StreamRequest::ReceiveDisk(copy);
         let (mut sink, mut result) = self.controllers.streams.open(target, request).await?.split();
         let name = &target.facts.name;
         if next(&mut result, name).await?.is_none() {

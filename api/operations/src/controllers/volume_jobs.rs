@@ -311,6 +311,8 @@ enum JobError {
     Stream(#[from] StreamError),
     #[error(transparent)]
     Submit(#[from] SubmitError),
+    #[error(transparent)]
+    Relay(super::disk_relay::RelayError),
 }
 
 /// Retries the job until its result is recorded or `order` is out of date.
@@ -356,6 +358,7 @@ async fn run_on_node(
     {
         return relayed::run(controllers, (volume, to), order, bandwidth).await;
     }
+    relayed::keep_copy(controllers, &fleet, volume).await?;
     let Some([limited, plain]) = requests(volume, order, bandwidth) else { return Ok(()) };
     let stream = match controllers.streams.open(host, limited).await {
         // A node of an earlier release moves the volume without a limit.

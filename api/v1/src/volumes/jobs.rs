@@ -230,8 +230,8 @@ fn check_feasible(fleet: &Fleet, volume: &Volume, work: &VolumeWork) -> Result<(
     }
 }
 
-/// Checks that the volume can move to datastore `to`. Some host must reach both the current
-/// datastore and `to`; if a container VM is writing to the volume, that VM's host must. After the
+/// Checks that the volume can move to datastore `to`. Some host must reach both datastores, or the
+/// leader must be able to relay the disk. If a container VM is writing to the volume, its host must reach `to`. After the
 /// move, each container VM that mounts the volume must still have a host that reaches all of the
 /// VM's disks.
 pub fn movable(fleet: &Fleet, volume: &Volume, to: &Datastore) -> Result<(), String> {

@@ -66,7 +66,7 @@ pub async fn drain(arguments: Arguments) -> Result<()> {
     }
 }
 
-/// Whether an object can still leave without an operator. A stored object whose move has failed is retried only after minutes.
+/// Whether an object can still leave without an operator. A stopped container VM whose move has failed may be retried only after minutes.
 fn is_in_progress(view: &ClusterDrainView) -> bool {
     view.left.iter().any(|one| one.state != LeavingState::Held)
         || view

@@ -15,6 +15,7 @@ use std::path::Path;
 
 /// QEMU's limit for the L1 table. Its limit for the refcount table is lower.
 const TABLE_MAX: u64 = 32 << 20;
+const BITMAPS_EXTENSION: u64 = 0x2385_2875;
 
 /// Bases a copied delta disk on the backing file of `datastore`. Each datastore formats its own backing
 /// file, so the clusters in which the two differ are written into the delta disk.
@@ -54,13 +55,20 @@ pub async fn rebase(
 pub async fn keep_only_snapshots(image_tool: &Path, copy: &Path) -> Result<(), LaunchError> {
     let path = copy.to_owned();
     let clear = move || clear_active_tables(&path).map_err(LaunchError::io("prepare", &path));
-    delta::off_thread(copy, clear).await?;
+    let expected = delta::off_thread(copy, clear).await?;
     let arguments = ["check", "-q", "-r", "all", &volumes::without_backing_file(copy, true)];
     let repaired = program::output(image_tool, "qemu-utils", arguments).await;
-    repaired.map(drop).map_err(|error| delta::detect_datastore_full(error, copy))
+    repaired.map_err(|error| delta::detect_datastore_full(error, copy))?;
+    if volumes::snapshots(image_tool, copy).await?.len() as u64 != expected {
+        return Err(LaunchError::io("keep the snapshots of", copy)(
+            io::ErrorKind::InvalidData.into(),
+        ));
+    }
+    Ok(())
 }
 
-fn clear_active_tables(path: &Path) -> io::Result<()> {
+/// Returns the number of snapshots.
+fn clear_active_tables(path: &Path) -> io::Result<u64> {
     qcow2::header(path)?;
     let file = File::options().read(true).write(true).open(path)?;
     let field = |at: u64, length: usize| {
@@ -76,8 +84,22 @@ fn clear_active_tables(path: &Path) -> io::Result<()> {
         }
         file.write_all_at(&vec![0; usize::try_from(length).map_err(io::Error::other)?], offset)?;
     }
-    // Without its autoclear bit, QEMU drops the extension that lists the dirty bitmaps.
-    file.write_all_at(&[0; 8], 88)
+    // Remove the header extension that lists the dirty bitmaps, and its autoclear bit. If only the bit is
+    // cleared, `qemu-img check` rewrites the header before it has read the snapshots, and loses them.
+    let mut at = field(100, 4)?;
+    while at + 8 <= cluster && field(at, 4)? != 0 {
+        let next = (at + 8 + field(at + 4, 4)?.next_multiple_of(8)).min(cluster);
+        if field(at, 4)? == BITMAPS_EXTENSION {
+            let mut rest = vec![0; usize::try_from(cluster - at).map_err(io::Error::other)?];
+            let length = usize::try_from(cluster - next).map_err(io::Error::other)?;
+            file.read_exact_at(&mut rest[..length], next)?;
+            file.write_all_at(&rest, at)?;
+            break;
+        }
+        at = next;
+    }
+    file.write_all_at(&[0; 8], 88)?;
+    field(60, 4)
 }
 
 #[cfg(test)]

@@ -19,7 +19,7 @@ pub(super) const VOLUME_RECORDS: [&str; 2] = [OWNER_FILE, REVERTING_FILE];
 pub(super) struct Source {
     /// Each file's name on the target, and its path here.
     pub files: Vec<(String, PathBuf)>,
-    /// The space that the files occupy.
+    /// The space that the files occupy. Zero only if there are none.
     pub size: Bytes,
     /// No VM can write the disk while this file is open.
     _disk: Option<File>,
@@ -34,7 +34,11 @@ impl Source {
     ) -> io::Result<Option<Source>> {
         let (directory, disk_name) = location(datastore, &copy.disk)?;
         let disk = found(File::open(directory.join(disk_name)))?;
-        if !disk.as_ref().map_or(Ok(true), locks::exclude_writers)? {
+        // On a datastore that is not mounted, every disk seems to be missing.
+        fs::metadata(datastore.trash())?;
+        // A move by a host that reaches both datastores has committed, and only such a host can finish it.
+        let has_moved = markers::moved_to(&directory)?.is_some();
+        if has_moved || !disk.as_ref().map_or(Ok(true), locks::exclude_writers)? {
             return Ok(None);
         }
         let mut names = match &copy.disk {
@@ -46,7 +50,7 @@ impl Source {
             }
             StoredDisk::Volume(volume) => {
                 refuse_later_epoch(&directory, volume.epoch)?;
-                if disk.is_none() || markers::moved_to(&directory)?.is_some() {
+                if disk.is_none() {
                     return Err(io::Error::other(format!(
                         "the disk of volume {} is missing",
                         volume.name
@@ -65,7 +69,7 @@ impl Source {
             names.into_iter().map(|name| (name.clone(), directory.join(name))).collect();
         files
             .extend(backing.filter(|_| disk.is_some()).map(|path| (BACKING_FILE.to_owned(), path)));
-        let sizes = files.iter().map(|(_, path)| Ok(fs::metadata(path)?.blocks() * 512));
+        let sizes = files.iter().map(|(_, path)| Ok(fs::metadata(path)?.blocks().max(1) * 512));
         let size = Bytes(sizes.sum::<io::Result<u64>>()?);
         Ok(Some(Source { files, size, _disk: disk }))
     }

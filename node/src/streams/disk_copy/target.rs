@@ -14,7 +14,7 @@ use super::{BACKING_FILE, DELTA_FILE, location};
 use crate::vm::migration::files::is_transferred;
 use crate::volumes::{self, DISK_FILE, markers, mirror_copy};
 use berth_model::VolumePlace;
-use berth_model::disk_copy::{DiskCopy, FileChunk, StoredDisk};
+use berth_model::disk_copy::{DiskCopy, FileChunk, StoredDisk, TARGET_OCCUPIED};
 use berth_node_base::files::{found, read_bounded, sync_directory};
 use berth_node_datastore::Datastore;
 use rustix::fs::{FlockOperation, flock};
@@ -54,10 +54,10 @@ impl Target {
             StoredDisk::Volume(_) => markers::holds_volume(&directory)?,
         };
         if has_disk && !marker_path.try_exists()? {
-            return Err(io::Error::other(format!(
-                "{} already holds a disk; delete it",
-                directory.display()
-            )));
+            if copy.token.is_empty() {
+                return Ok(None);
+            }
+            return Err(io::Error::other(format!("{} {TARGET_OCCUPIED}", directory.display())));
         }
         volumes::delete(datastore.move_to_trash(&directory)?)?;
         volumes::make_directory(&directory)?;
@@ -110,7 +110,8 @@ impl Target {
             if let VolumePlace::Disk { datastore, .. } = &mut volume.place {
                 *datastore = self.copy.to;
             }
-            // If the move fails, the volume stays on its source, and this copy must be deletable.
+            // If the move fails, the volume stays on its source, and this copy must be deletable. The leader
+            // removes the link before the source is deleted.
             mirror_copy::mark_leaving(directory, self.copy.from)?;
             volumes::describe_in(directory, volume)?;
         }

@@ -58,7 +58,9 @@ async fn complete_copy_keeps_holes_and_is_never_replaced() {
     assert!(fs::metadata(new.join("delta.qcow2")).unwrap().blocks() * 512 < 1 << 20);
 
     fs::write(new.join("delta.qcow2"), "written since").unwrap();
-    assert_eq!(relay(&order(delta(), hosts, "a"), hosts).await, FromNode::End);
+    for token in ["a", ""] {
+        assert_eq!(relay(&order(delta(), hosts, token), hosts).await, FromNode::End);
+    }
     let other = relay(&order(delta(), hosts, "b"), hosts).await;
     assert!(matches!(&other, FromNode::Failed(why) if why.contains("already holds")), "{other:?}");
     assert_eq!(fs::read_to_string(new.join("delta.qcow2")).unwrap(), "written since");
@@ -84,7 +86,7 @@ async fn target_takes_one_attempt_at_a_time_and_deletes_a_failed_one() {
 }
 
 #[actix_rt::test]
-async fn copied_volume_is_complete_and_either_copy_can_be_cleared() {
+async fn copied_volume_is_complete_and_can_be_cleared_until_it_is_kept() {
     let source = Host::new().await;
     let target = source.new_peer(2).await;
     let (hosts, disk) = ([&source, &target], source.machine.volume(1, 1));
@@ -106,4 +108,11 @@ async fn copied_volume_is_complete_and_either_copy_can_be_cleared() {
     assert!(mirror_copy::has_left(&disk.directory, copy.to).unwrap());
     assert!(mirror_copy::has_left(&new, copy.from).unwrap());
     assert!(!mirror_copy::has_left(&new, copy.to).unwrap());
+    let ask = berth_model::stream::VolumeStreamRequest::KeepCopy {
+        volume: disk.volume.id,
+        source: copy.from,
+    };
+    let keep = StreamRequest::Volumes { datastore: copy.to, folder: "main".to_owned(), ask };
+    assert_eq!(open(&target, keep).await.1, FromNode::End);
+    assert!(!mirror_copy::has_left(&new, copy.from).unwrap(), "a restored cell cannot clear it");
 }

@@ -456,20 +456,13 @@ async fn snapshot_and_move_work_on_volume_of_running_container() {
         let (datastore, folder) = (host.machine.datastore.id, "main".to_owned());
         host.ask(StreamRequest::Volumes { datastore, folder, ask }).await
     };
-    let name = "first".to_owned();
-    let snapshot = VolumeWork::Snapshot { name: name.clone(), keep: 0 };
+    let snapshot = VolumeWork::Snapshot { name: "first".to_owned(), keep: 0 };
     let report: JobReport = answer(begin(snapshot.clone(), 1).await).await;
     assert_eq!(names(&report), ["first"]);
 
     let moving = VolumeWork::Move { to: other.datastore.id };
-    let report: JobReport = answer(begin(moving.clone(), 1).await).await;
-    let reason = "the volume has snapshots (first), which can be moved only while no container \
-               uses it"
-        .to_owned();
-    assert_eq!(report.state, JobState::Failed { why: reason });
-    let _: JobReport = answer(begin(VolumeWork::DropSnapshot { name }, 1).await).await;
     let (report, progress) = answer_with_progress::<JobReport>(begin(moving, 1).await).await;
-    assert_eq!(progress, Some((SIZE, SIZE)));
+    assert_eq!((progress, names(&report)), (Some((SIZE, SIZE)), vec!["first"]));
     assert_eq!(report.state, JobState::Done { note: String::new() });
     let new = other.datastore.volume("main", disk.volume.id);
     assert!(new.join("volume.json").is_file() && new.join("volume.qcow2").is_file());

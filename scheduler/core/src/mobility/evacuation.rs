@@ -23,8 +23,7 @@ const TRIES_MAX: usize = 16;
 const SEARCHES_MAX: u32 = 512;
 /// Maximum number of volumes that move at once.
 const VOLUME_MOVES_MAX: usize = 4;
-/// Time from the start of a volume's failed move until the next attempt.
-const VOLUME_RETRY_MS: u64 = 300_000;
+
 const CLUSTER_LABEL: &str = "berth.cluster";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,6 +53,8 @@ struct Evacuation<'a> {
     projected: Fleet,
     history: MigrationHistory,
     now: Timestamp,
+    /// The start of the drain.
+    since: Timestamp,
     /// The datastores that no other cluster reaches.
     private: BTreeSet<DatastoreId>,
     /// The clusters that may receive objects, emptiest first.
@@ -87,6 +88,11 @@ pub fn plan_evacuation(
         projected: fleet.clone(),
         history: MigrationHistory::of(fleet, now),
         now,
+        since: fleet
+            .hosts_of(cluster)
+            .filter_map(|host| Some(fleet.drain_of(host.id)?.since))
+            .max()
+            .unwrap_or(now),
         private: fleet.datastores().map(|it| it.id).filter(is_private).collect(),
         targets,
         cluster,
@@ -94,8 +100,15 @@ pub fn plan_evacuation(
         searches_left: SEARCHES_MAX,
     };
     let mut steps = Vec::new();
-    for vm in fleet.containers().filter(|vm| fleet.is_at_rest(vm)) {
-        steps.extend(plan.container(vm).map(|step| (StoredObject::ContainerVm(vm.id), step)));
+    let mut stopped: Vec<_> =
+        fleet.containers().filter(|vm| fleet.is_at_rest(vm) && plan.is_bound(vm)).collect();
+    if stopped.len() > SEARCHES_MAX as usize {
+        // Begin elsewhere each time, so that container VMs that cannot move do not use up every call's searches.
+        let first = usize::try_from(now.0 % stopped.len() as u64).unwrap_or(0);
+        stopped.rotate_left(first);
+    }
+    for vm in stopped {
+        steps.push((StoredObject::ContainerVm(vm.id), plan.container(vm)));
     }
     for volume in fleet.volumes().filter(|it| it.state != VolumeState::Removing) {
         steps.extend(plan.volume(volume).map(|step| (StoredObject::Volume(volume.id), step)));
@@ -151,22 +164,25 @@ fn is_transient(rejection: &Rejection) -> bool {
 }
 
 impl Evacuation<'_> {
-    fn container(&mut self, vm: &ContainerVm) -> Option<EvacuationStep> {
+    fn is_bound(&self, vm: &ContainerVm) -> bool {
+        vm.spec.demand.cluster == Some(self.cluster)
+            || datastores_of_vm(vm).iter().any(|id| self.private.contains(id))
+    }
+
+    fn container(&mut self, vm: &ContainerVm) -> EvacuationStep {
         let (fleet, is_pinned) = (self.fleet, vm.spec.demand.cluster == Some(self.cluster));
-        if !is_pinned && !datastores_of_vm(vm).iter().any(|id| self.private.contains(id)) {
-            return None;
-        }
+
         if fleet.migration_of(vm.id).is_some() {
-            return Some(EvacuationStep::UnderWay);
+            return EvacuationStep::UnderWay;
         }
         if is_pinned && !self.moves_pinned {
-            return Some(EvacuationStep::Held(MigrationBlocker::PinnedToCluster.to_string()));
+            return EvacuationStep::Held(MigrationBlocker::PinnedToCluster.to_string());
         }
         if let Some(failure) = self.history.failure(vm.id).filter(|it| self.now < it.until) {
-            return Some(EvacuationStep::Failed(failure.why.clone()));
+            return EvacuationStep::Failed(failure.why.clone());
         }
         if self.searches_left == 0 {
-            return Some(EvacuationStep::Later);
+            return EvacuationStep::Later;
         }
         self.searches_left -= 1;
         let pin = vm.spec.demand.cluster.filter(|_| !is_pinned);
@@ -177,7 +193,7 @@ impl Evacuation<'_> {
             self.projected.project_migrations(&moves, None, reason.clone())?;
             Ok(CommandBody::Migrate { moves, reason })
         });
-        Some(match started {
+        match started {
             Ok(command) => EvacuationStep::Start(Box::new(command)),
             Err(Rejection::Immovable { why, .. })
                 if matches!(*why, MigrationBlocker::Limit { .. }) =>
@@ -187,7 +203,7 @@ impl Evacuation<'_> {
             }
             Err(rejection) if is_transient(&rejection) => EvacuationStep::Later,
             Err(rejection) => EvacuationStep::Held(rejection.to_string()),
-        })
+        }
     }
 
     fn volume(&mut self, volume: &Volume) -> Option<EvacuationStep> {
@@ -200,11 +216,12 @@ impl Evacuation<'_> {
         if is_move(&volume) {
             return Some(EvacuationStep::UnderWay);
         }
-        if let Some(job) =
-            volume.job.as_ref().filter(|job| self.now.0 < job.since.0 + VOLUME_RETRY_MS)
+        if let Some(job) = volume.job.as_ref().filter(|job| job.since >= self.since)
             && let (VolumeWork::Move { .. }, JobState::Failed { why }) = (&job.work, &job.state)
         {
-            return Some(EvacuationStep::Failed(why.clone()));
+            return Some(EvacuationStep::Held(format!(
+                "its move failed ({why}); move it with `berth volume move`"
+            )));
         }
         if !self.moves_pinned && volume.meta.labels.contains_key(CLUSTER_LABEL) {
             let why = "it has the label berth.cluster; drain the cluster with --move-pinned";

@@ -6,6 +6,7 @@
 //! for the first condition does not take a worse host instead.
 
 use super::cluster_plan::hosts_in;
+use super::evacuation::move_at_rest;
 use super::history::MigrationHistory;
 use super::move_group::{MoveGroup, MoveInitiator, MoveTarget, host_penalty, larger_share};
 use super::violations::misplacement;
@@ -234,6 +235,28 @@ impl<'a> Round<'a> {
             return try_hosts(others);
         }
         attempt
+    }
+
+    /// Plans the move of a stopped container VM's delta disk, within the clusters that reach it now.
+    pub fn send_at_rest(&mut self, disks: DiskMove, reason: MigrationReason) -> Option<Vec<Move>> {
+        let (fleet, vm) = (self.fleet, self.projected.container(disks.container)?);
+        self.searches_left = self.searches_left.checked_sub(1)?;
+        let from = vm.datastore?;
+        let is_wanted = |host: &&Host| {
+            host.facts.datastores.contains_key(&from)
+                && vm.spec.demand.cluster.is_none_or(|pin| pin == host.cluster)
+                && datastores_of_vm(vm).iter().all(|id| host.facts.datastores.contains_key(id))
+        };
+        let current = self.in_flight.as_ref().unwrap_or(&self.projected);
+        let moves =
+            move_at_rest(current, vm, Some(disks), fleet.hosts_at(disks.to).filter(is_wanted))
+                .ok()?;
+        let after = self.projected.after_moves_of_disks(&moves, Some(disks)).ok()?;
+        if let Some(in_flight) = &mut self.in_flight {
+            in_flight.project_migrations(&moves, Some(disks), reason).ok()?;
+        }
+        self.projected = after;
+        Some(moves)
     }
 
     /// Returns the container VM's host after all running and proposed migrations.

@@ -1,4 +1,4 @@
-//! Storage balancing: moves volumes and the delta disks of running container VMs off datastores that
+//! Storage balancing: moves volumes and delta disks off datastores that
 //! are above their space threshold, are about to be, or stay slow.
 //!
 //! Guarantees: a disk goes to a datastore of its class that all hosts of its source reach, so failover
@@ -15,12 +15,12 @@ use super::usage::Usage;
 use crate::fleet::Fleet;
 use crate::fleet::admit::AdmissionRequest;
 use crate::fleet::rules::datastore_breaks;
-use berth_model::availability::BalancingMode;
+use berth_model::availability::{BalancingMode, HaPolicy, Mobility};
 use berth_model::mobility::{Cause, DiskMove, MigrationReason};
 use berth_model::volume::StorePlace;
 use berth_model::{
     Bytes, CommandBody, ContainerId, ContainerVm, Datastore, DatastoreId, EndpointId, FeatureLevel,
-    Scope, Timestamp, Volume, VolumeId, VolumeState, VolumeWork,
+    Scope, Timestamp, VmState, Volume, VolumeId, VolumeState, VolumeWork,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -218,6 +218,16 @@ fn move_disk(
                 CommandBody::StartVolumeJob { id: volume, work: Box::new(VolumeWork::Move { to }) };
             (Route::Volume { volume, from: source, to }, command, written)
         }
+        Disk::Delta(container) if round.host_of(container).is_none() => {
+            let disks = DiskMove { container, to, with_volumes: false };
+            let reason = MigrationReason::new(Cause::Balance, reason.clone());
+            let moves = round.send_at_rest(disks, reason.clone())?;
+            (
+                Route::DeltaDisk { container, from: source, to },
+                CommandBody::MigrateDisks { moves, reason, disks },
+                written,
+            )
+        }
         Disk::Delta(container) => {
             let cluster = fleet.host(round.host_of(container)?)?.cluster;
             let disks = DiskMove { container, to, with_volumes: false };
@@ -265,12 +275,21 @@ fn movable_disks(round: &Round<'_>, sources: &[Space<'_>]) -> BTreeMap<Datastore
         if let Some(on) = vm.datastore.filter(|id| only_in_use.contains_key(id))
             && vm.spec.demand.datastore.is_none()
             && !copied.contains(&vm.id)
-            && migration_mode(fleet, vm, MoveInitiator::Copying).is_ok()
+            && (migration_mode(fleet, vm, MoveInitiator::Copying).is_ok()
+                || !only_in_use[&on] && is_idle(fleet, vm))
         {
             all.entry(on).or_default()[1].insert((vm.spec.demand.disk, Disk::Delta(vm.id)));
         }
     }
     all
+}
+
+/// Whether the container VM has exited, stays so, and may be moved.
+fn is_idle(fleet: &Fleet, vm: &ContainerVm) -> bool {
+    matches!(vm.state, VmState::Exited { .. })
+        && !vm.is_restarting()
+        && fleet.is_at_rest(vm)
+        && HaPolicy::of(&vm.spec).mobility != Mobility::Never
 }
 
 /// Whether the volume has a disk, and its store names a class rather than one datastore.

@@ -97,7 +97,7 @@ impl Planner {
             let fleet = Arc::clone(fleet);
             match fleet.container(order.1) {
                 Some(vm) if is_unplaced(vm) && !self.busy.contains_key(&vm.id) => {
-                    if fleet.offline_copy_of(vm.id).is_some() {
+                    if fleet.awaits_disks(vm.id) {
                         self.dependents.insert(vm.id, waiting.since);
                         self.retry_next_in_class(waiting.class.as_ref());
                     } else if let Some(server) = awaited_server(&fleet, vm) {
@@ -254,7 +254,7 @@ impl Planner {
         self.end_preemptions(fleet, now);
         for (id, since) in std::mem::take(&mut self.dependents) {
             let Some(vm) = fleet.container(id) else { continue };
-            if fleet.offline_copy_of(id).is_some() {
+            if fleet.awaits_disks(id) {
                 self.dependents.insert(id, since);
                 continue;
             }

@@ -199,14 +199,18 @@ impl<'a> Simulation<'a> {
                 reports.entry(host.id).or_default().push(fact);
             }
         }
-        let copied = self.fleet.offline_copies().map(|open| DiskCopyReport::Copied {
-            container: open.container,
-            number: open.number,
-            sent: berth_model::Bytes::ZERO,
-        });
-        let copied: Vec<_> = copied.collect();
-        let has_any = !reports.is_empty() || !copied.is_empty();
-        copied.into_iter().for_each(|report| self.command(CommandBody::ReportDiskCopy(report)));
+        let copies: Vec<_> =
+            self.fleet.offline_copies().map(|it| (it.container, it.number, it.from)).collect();
+        let has_any = !reports.is_empty() || !copies.is_empty();
+        for (container, number, source) in copies {
+            let sent = berth_model::Bytes::ZERO;
+            self.command(CommandBody::ReportDiskCopy(DiskCopyReport::Copied {
+                container,
+                number,
+                sent,
+            }));
+            reports.entry(source).or_default().push(Fact::Discarded { container });
+        }
         reports
             .into_iter()
             .for_each(|(host, facts)| self.command(CommandBody::Observe { host, facts }));

@@ -143,6 +143,9 @@ impl Cell {
             host_groups::run_tool(self)?;
             let steps = self.mover.plan_rolling(&self.fleet, Timestamp(self.now));
             host_groups::advance(self, steps)?;
+            let moves =
+                self.mover.plan_storage(&self.fleet, &Usage::default(), Timestamp(self.now));
+            host_groups::balance_storage(self, moves)?;
         }
         Ok(self.fleet.index() > index)
     }

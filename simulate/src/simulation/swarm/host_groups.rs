@@ -1,5 +1,5 @@
 //! The operations on groups of hosts: drains of a rack, labels, admission control for a fault domain,
-//! rolling maintenance with its tool, balancing across clusters, and moves to a datastore. They
+//! rolling maintenance with its tool, balancing of clusters and datastores, moves of disks, and disk limits. They
 //! join the random requests in a run's last round.
 
 use super::cell::Cell;
@@ -8,6 +8,7 @@ use super::topology::FAST;
 use super::{Violation, nodes, properties};
 use berth_model::availability::BalancingMode;
 use berth_model::cell_balancing::CellBalancing;
+use berth_model::container::disk_limits::DiskLimits;
 use berth_model::mobility::{Cause, DiskMove, MigrationReason};
 use berth_model::rolling::{HostPhase, HostStep, RollingOptions, RollingState, RollingStep};
 use berth_model::{
@@ -20,15 +21,25 @@ use std::sync::Arc;
 pub fn act(cell: &mut Cell) -> Result<(), Violation> {
     let fleet = Arc::clone(&cell.fleet);
     let Some(cluster) = cell.pick(fleet.clusters()) else { return Ok(()) };
-    let command = match cell.rng.within(0..24) {
+    let command = match cell.rng.within(0..26) {
         16..20 => {
-            let settings =
-                CellBalancing { clusters: BalancingMode::Automatic, ..CellBalancing::DEFAULT };
+            let settings = CellBalancing {
+                clusters: BalancingMode::Automatic,
+                storage: BalancingMode::Automatic,
+                ..CellBalancing::DEFAULT
+            };
             let (record, set) =
                 (Record::Cluster(cluster.id), Setting::CellBalancing(settings).into());
             CommandBody::ChangeSettings { record, set, remove: Vec::new() }
         }
-        20.. => return move_disks(cell),
+        20..23 => return move_disks(cell),
+        23 | 24 => return fill_datastore(cell),
+        25.. => {
+            let Some(endpoint) = cell.pick(fleet.endpoints()) else { return Ok(()) };
+            let limits = DiskLimits::from_rates([Some(1 << 20), None, Some(100), None]);
+            let (record, set) = (Record::Endpoint(endpoint.id), Setting::DiskLimits(limits).into());
+            CommandBody::ChangeSettings { record, set, remove: Vec::new() }
+        }
         0 => {
             let hosts = properties::failure_domain(cell);
             hosts.iter().for_each(|host| cell.record_coverage_on(Occasion::Drain, *host));
@@ -82,6 +93,32 @@ fn move_disks(cell: &mut Cell) -> Result<(), Violation> {
     };
     let reason = MigrationReason::new(Cause::Operator, "");
     cell.require(EndpointId::SYSTEM, CommandBody::MigrateDisks { moves, reason, disks })
+}
+
+/// Makes the hosts of a datastore report it as 95 % full.
+fn fill_datastore(cell: &mut Cell) -> Result<(), Violation> {
+    let fleet = Arc::clone(&cell.fleet);
+    let Some(datastore) = cell.pick(fleet.datastores()) else { return Ok(()) };
+    for host in fleet.hosts_at(datastore.id).filter(|it| it.is_connected()) {
+        if cell.outages.dead_hosts.contains(&host.id) {
+            continue;
+        }
+        let mut facts = nodes::reported_facts(host);
+        facts
+            .datastores
+            .entry(datastore.id)
+            .and_modify(|it| it.free = berth_model::Bytes(it.capacity.0 / 20));
+        drop(cell.apply(CommandBody::HostSeen { host: host.id, facts })?);
+    }
+    Ok(())
+}
+
+/// Applies the moves of automatic storage balancing.
+pub fn balance_storage(cell: &mut Cell, commands: Vec<CommandBody>) -> Result<(), Violation> {
+    commands.into_iter().try_for_each(|command| {
+        cell.count("moves of storage balancing");
+        cell.require(EndpointId::SYSTEM, command)
+    })
 }
 
 /// Starts the moves of the stored objects of drained clusters, as the leader's controller does.

@@ -8,8 +8,8 @@ use berth_model::disk_copy::DiskCopyReport;
 use berth_model::migration::MigrationCost;
 use berth_model::mobility::Manner;
 use berth_model::{
-    CommandBody, ContainerId, ContainerVm, Epoch, Exit, Fact, HostId, HostState, JobReport,
-    JobState, RestartPolicy, Timestamp, VmState,
+    CommandBody, ContainerId, ContainerVm, Epoch, Exit, Fact, Host, HostFacts, HostId, HostState,
+    JobReport, JobState, RestartPolicy, Timestamp, VmState,
 };
 use berth_scheduler_core::fleet::FileServerStep;
 use std::collections::BTreeSet;
@@ -39,14 +39,16 @@ pub fn power_off(cell: &mut Cell, host: HostId) {
 
 pub fn power_on(cell: &mut Cell, host: HostId) -> Result<(), Violation> {
     cell.outages.dead_hosts.remove(&host);
-    let Some(mut facts) = cell.fleet.host(host).map(|it| Box::new((*it.facts).clone())) else {
-        return Ok(());
-    };
+    let Some(mut facts) = cell.fleet.host(host).map(reported_facts) else { return Ok(()) };
     facts.boot_id = cell.now.to_string();
-    // A node does not report the labels that operators have set.
-    let set = cell.fleet.host(host).map(|it| &it.meta.labels);
-    facts.labels.retain(|name, _| set.is_none_or(|set| !set.contains_key(name)));
     cell.apply(CommandBody::HostSeen { host, facts }).map(drop)
+}
+
+/// Returns the host's facts as its node reports them, without the labels that operators have set.
+pub fn reported_facts(host: &Host) -> Box<HostFacts> {
+    let mut facts = Box::new((*host.facts).clone());
+    facts.labels.retain(|name, _| !host.meta.labels.contains_key(name));
+    facts
 }
 
 /// Marks dead hosts as unresponsive in the fleet. Their VMs are fenced in a later step.
@@ -166,7 +168,12 @@ fn run_controllers(cell: &mut Cell) -> Result<(), Violation> {
         let (container, number) = (open.container, open.number);
         let report = match cell.fault(200) {
             true if cell.fault(700) => continue,
-            true => DiskCopyReport::Failed { container, number, why: "it failed".to_owned() },
+            true => DiskCopyReport::Failed {
+                container,
+                number,
+                why: "it failed".to_owned(),
+                keeps_delta: false,
+            },
             false => DiskCopyReport::Copied { container, number, sent: berth_model::Bytes::ZERO },
         };
         cell.count("offline copies");

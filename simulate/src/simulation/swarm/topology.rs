@@ -8,6 +8,7 @@ use crate::cell::{facts, host_id};
 use crate::synthetic;
 use berth_model::availability::{AvailabilityPolicy, BalancingGoal, BalancingMode, FENCES_LABEL};
 use berth_model::cluster::host::{DatastoreFacts, NumaNode};
+use berth_model::container::disk_limits::DISK_LIMITS_LABEL;
 use berth_model::disk_copy::COPIES_DISKS_LABEL;
 use berth_model::migration::{MIGRATES_LABEL, MIRRORS_LABEL, MOVES_DISKS_LABEL};
 use berth_model::network::NETWORKS_LABEL;
@@ -78,8 +79,14 @@ fn host_facts(cell: &mut Cell, name: &str) -> HostFacts {
         MOVES_DISKS_LABEL,
         COPIES_DISKS_LABEL,
     ]);
-    let labels =
-        [FENCES_LABEL, MIGRATES_LABEL, NETWORKS_LABEL, SHARED_VOLUMES_LABEL, VOLUMES_LABEL];
+    let labels = [
+        FENCES_LABEL,
+        MIGRATES_LABEL,
+        NETWORKS_LABEL,
+        SHARED_VOLUMES_LABEL,
+        VOLUMES_LABEL,
+        DISK_LIMITS_LABEL,
+    ];
     for label in labels.into_iter().chain(mirrors.into_iter().flatten()) {
         facts.labels.insert(label.to_owned(), KNOWN.to_owned());
     }

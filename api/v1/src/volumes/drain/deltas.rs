@@ -37,7 +37,14 @@ pub async fn start_moves(
             continue;
         }
         let disks = match destination(&fleet, (from, to), vm.spec.demand.disk) {
-            _ if vm.datastore != Some(from) => None,
+            _ if vm.datastore != Some(from) && has_other_image(&fleet, vm, from) => None,
+            _ if vm.datastore != Some(from) => {
+                refused.insert(
+                    qualified_name(&fleet, vm),
+                    "its hosts reach no other copy of the image".to_owned(),
+                );
+                continue;
+            }
             Ok(to) => Some(DiskMove { container: vm.id, to, with_volumes: false }),
             Err(reason) => {
                 refused.insert(qualified_name(&fleet, vm), reason);
@@ -74,6 +81,13 @@ pub async fn start_moves(
         tokio::task::yield_now().await;
     }
     Ok(refused)
+}
+
+fn has_other_image(fleet: &Fleet, vm: &ContainerVm, from: DatastoreId) -> bool {
+    let others =
+        fleet.image(vm.endpoint(), vm.spec.image).into_iter().flat_map(|it| &it.datastores);
+    let mut hosts = others.filter(|id| **id != from).flat_map(|id| fleet.hosts_at(*id));
+    hosts.any(|host| Some(host.cluster) == fleet.cluster_of(vm).map(|cluster| cluster.id))
 }
 
 pub fn destination(

@@ -129,7 +129,7 @@ fn migration_is_refused_while_target_datastore_has_pending_delta_deletion() {
 fn storage_migration_refusals_state_their_reason() {
     let mut cell = cell_with_local_datastores(2);
     let live = || migrate(&[(1, 2)], Live);
-    assert!(refusal(&mut cell, migrate(&[(1, 2)], Cold)).contains("only by a live migration"));
+    assert!(refusal(&mut cell, migrate(&[(1, 2)], Cold)).contains("berth.copies-disks"));
     let set_maintenance = |maintenance| CommandBody::SetDatastoreMaintenance {
         datastore: store_id(102),
         maintenance,

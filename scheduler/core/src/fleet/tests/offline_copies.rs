@@ -138,7 +138,12 @@ fn interrupted_move_keeps_the_source_deletes_the_copies_and_ignores_a_late_resul
         },
         |cell| {
             let (container, number) = (vm_id(1), cell.fleet.migration_of(vm_id(1)).unwrap().number);
-            let failed = DiskCopyReport::Failed { container, number, why: "full".to_owned() };
+            let failed = DiskCopyReport::Failed {
+                container,
+                number,
+                why: "full".to_owned(),
+                keeps_delta: false,
+            };
             cell.apply_as_system(CommandBody::ReportDiskCopy(failed)).unwrap();
         },
     ];
@@ -181,6 +186,12 @@ fn cold_migration_holds_the_stopped_vm_until_its_disks_have_arrived() {
     let mut cancelled = Cell { fleet: cell.fleet.clone(), ..running() };
     (cancelled.index, cancelled.time) = (cell.index, cell.time);
     cancelled.apply(CommandBody::CancelMigration { container: vm_id(1) }).unwrap();
+    assert_eq!(
+        planner.plan(&Arc::new(cancelled.fleet.clone()), 1).items,
+        [],
+        "the copy is deleted first"
+    );
+    cancelled.discarded(1, 2);
     let items = planner.plan(&Arc::new(cancelled.fleet.clone()), 1).items;
     assert_eq!(items[0].decision, Decision::Host { host: host_id(1), epoch: Epoch(2) });
 
@@ -188,6 +199,20 @@ fn cold_migration_holds_the_stopped_vm_until_its_disks_have_arrived() {
     assert_eq!(
         (cell.places(), cell.state_name(1), cell.host_of(1)),
         ([102; 2], "starting", Some(2))
+    );
+}
+
+#[test]
+fn delta_disk_that_the_target_already_had_is_not_discarded() {
+    let mut cell = stopped();
+    cell.begin_move();
+    let (container, number) = (vm_id(1), cell.fleet.migration_of(vm_id(1)).unwrap().number);
+    let failed =
+        DiskCopyReport::Failed { container, number, why: String::new(), keeps_delta: true };
+    cell.apply_as_system(CommandBody::ReportDiskCopy(failed)).unwrap();
+    assert_eq!(
+        (cell.fleet.migrations().len(), cell.fleet.leftovers_on(host_id(2)).count()),
+        (0, 0)
     );
 }
 

@@ -2,6 +2,7 @@
 
 use super::*;
 use berth_model::cell_balancing::CellBalancing;
+use berth_model::disk_copy::COPIES_DISKS_LABEL;
 use berth_model::migration::{MIRRORS_LABEL, MOVES_DISKS_LABEL};
 use berth_model::mobility::{DiskMove, MigrationReason};
 use berth_model::volume::{DEFAULT_STORE, KNOWN, StorePlace};
@@ -16,9 +17,10 @@ use BalancingMode::{Advise, Automatic, Off};
 fn host_facts(n: u8, datastores: &[u8]) -> HostFacts {
     let mut facts = migrating(switched(n, storing(n, datastores)));
     facts.cluster = if n < 10 { "main" } else { "side" }.to_owned();
-    facts
-        .labels
-        .extend([MIRRORS_LABEL, MOVES_DISKS_LABEL].map(|it| (it.to_owned(), KNOWN.to_owned())));
+    facts.labels.extend(
+        [MIRRORS_LABEL, MOVES_DISKS_LABEL, COPIES_DISKS_LABEL]
+            .map(|it| (it.to_owned(), KNOWN.to_owned())),
+    );
     facts
 }
 
@@ -208,6 +210,19 @@ fn full_datastore_gives_the_fewest_bytes() {
 }
 
 #[test]
+fn full_datastore_gives_the_delta_disk_of_a_stopped_container() {
+    let mut world = World::of_two_hosts(&[(1, "")]);
+    world.cell.exited(1, 1, berth_model::Epoch(1), 0);
+    world.report_use(81, false);
+    let [planned] = &world.cell_plan()[..] else { panic!("{:?}", world.cell_plan()) };
+    world.cell.apply_as_system(planned.command.clone()).unwrap();
+    assert_eq!(
+        world.cell.fleet.offline_copy_of(vm_id(1)).unwrap().copies.delta,
+        Some(store_id(101))
+    );
+}
+
+#[test]
 fn storage_balancing_keeps_fixed_stores_rules_and_hosts() {
     let mut world = World::of_two_hosts(&[]);
     world.add_volumes(&[20]);
@@ -266,7 +281,7 @@ fn migration_moves_the_disks_and_the_image_to_a_named_datastore() {
     let mut world = World::of_two_hosts(&[]);
     world.add_volumes(&[5]);
     world.cell.create_spec(1, 100, mounting(&[(1, true)]));
-    assert!(world.move_disks(true).unwrap_err().to_string().contains("only while it runs"));
+
     world.cell.run(1, 1);
     let charged = |world: &World| {
         [100, 101].map(|n| world.cell.fleet.datastore(store_id(n)).unwrap().charged)

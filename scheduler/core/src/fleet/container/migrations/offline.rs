@@ -30,6 +30,30 @@ impl Fleet {
         self.migration_of(id).filter(|open| self.is_copying_offline(open))
     }
 
+    /// Whether the planner must wait with the container VM: its disks are being copied, or a host is deleting
+    /// the delta disk that the copy has left. That host could not do so while it runs the VM.
+    pub fn awaits_disks(&self, id: ContainerId) -> bool {
+        let is_clearing = |last: &Migration| {
+            [last.from, last.to].into_iter().filter_map(|host| self.host(host)).any(|host| {
+                is_connected(&host.state)
+                    && self
+                        .leftovers_on(host.id)
+                        .any(|(own, on)| own == id && host.facts.datastores.contains_key(&on))
+            })
+        };
+        self.offline_copy_of(id).is_some()
+            || !self.is_recovering(id)
+                && self.leftovers_of(id).next().is_some()
+                && self
+                    .last_delta_copy(id)
+                    .is_some_and(|last| last.manner == Manner::Cold && is_clearing(last))
+    }
+
+    /// Returns the container VM's latest ended migration that was to copy its delta disk.
+    pub(crate) fn last_delta_copy(&self, id: ContainerId) -> Option<&Migration> {
+        self.ended_migrations().rfind(|it| it.container == id && it.copies.delta.is_some())
+    }
+
     /// Returns the migrations whose disks the leader must copy now.
     pub fn offline_copies(&self) -> impl Iterator<Item = &Migration> {
         self.migrations().filter(|open| self.is_copying_offline(open))
@@ -40,8 +64,11 @@ impl Fleet {
     pub fn relayed_move_of(&self, volume: &Volume) -> Option<DatastoreId> {
         let Some(VolumeWork::Move { to }) = volume.work() else { return None };
         let (from, target) = (self.datastore(volume.datastore()?)?, self.datastore(*to)?);
-        (self.feature_level >= FeatureLevel::HOST_GROUPS && from.hosts.is_disjoint(&target.hosts))
-            .then_some(*to)
+        let are_reached = !from.hosts.is_empty() && !target.hosts.is_empty();
+        (self.feature_level >= FeatureLevel::HOST_GROUPS
+            && are_reached
+            && from.hosts.is_disjoint(&target.hosts))
+        .then_some(*to)
     }
 
     /// Whether a cold migration is to copy the volume.
@@ -109,11 +136,16 @@ impl Fleet {
             }
             DiskCopyReport::Copied { container, number, sent } => source(self, container, number)
                 .map(|_| self.arrive_with_copies(at, container, sent)),
-            DiskCopyReport::Failed { container, number, why } => source(self, container, number)
-                .map(|_| {
+            DiskCopyReport::Failed { container, number, why, keeps_delta } => {
+                source(self, container, number).map(|_| {
+                    let target = self.migration_of(container).map(|open| open.to);
                     self.end_on_source_and_drop_copies(at, container, &why);
+                    if let Some(target) = target.filter(|_| keeps_delta) {
+                        self.put_leftover(at, target, container, None);
+                    }
                     container
-                }),
+                })
+            }
         };
         Ok(container.map_or(Change::Nothing, |container| Change::ContainerChanged { container }))
     }

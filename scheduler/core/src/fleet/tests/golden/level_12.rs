@@ -48,7 +48,7 @@ fn level_12_encodings_are_stable() {
             progress: Progress { left: Bytes(3), total: Bytes(4) },
         },
         DiskCopyReport::Copied { container, number, sent: Bytes(3) },
-        DiskCopyReport::Failed { container, number, why: text() },
+        DiskCopyReport::Failed { container, number, why: text(), keeps_delta: false },
         DiskCopyReport::VolumeCopied { id: volume_id(1), since: Timestamp(2), epoch: Epoch(3) },
     ];
     let all = [
