@@ -323,7 +323,8 @@ fn check_datastore_drain(cell: &Cell, docker: &Docker) {
     run("echo first > /data/file");
     job(cell, &["snapshot", "rests", "one"]);
     run("echo second > /data/file");
-    docker.ok(&["run", "-d", "--name", "busy", "-v", "held:/data", "busybox", "sh", "-c", COUNT]);
+    let held = ["run", "-d", "--name", "busy", "--stop-timeout", "1", "-v", "held:/data"];
+    docker.ok(&[&held[..], &["busybox", "sh", "-c", COUNT]].concat());
     await_counter(docker, 1);
     docker.ok(&["exec", "busy", "sh", "-c", "echo first > /data/file"]);
     job(cell, &["snapshot", "held", "two"]);
@@ -339,6 +340,14 @@ fn check_datastore_drain(cell: &Cell, docker: &Docker) {
     claim("the volume that moved in use has every write, and its snapshot can be restored");
     assert_eq!(volume(cell, "held")["datastore"], "shared");
     check_after_a_power_cut(cell, docker);
+
+    claim("a cold migration moves a running container's disks and snapshots without a second host");
+    let local = format!("{}-local", host_of(cell, "busy"));
+    command_line::ok(cell, 1, &["datastore", "maintenance", &local, "--off"]);
+    command_line::ok(cell, 1, &["migrate", "busy", "--datastore", &local, "--allow-cold"]);
+    await_counter(docker, 3);
+    await_job(cell, "held");
+    assert_eq!(volume(cell, "held")["datastore"], local.as_str());
     assert_eq!(docker.ok(&["exec", "busy", "cat", "/data/file"]), "second");
     docker.ok(&["rm", "-f", "busy"]);
     job(cell, &["restore", "held", "--snapshot", "two"]);

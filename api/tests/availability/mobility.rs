@@ -161,7 +161,8 @@ fn cell_plan_moves_a_volume_off_a_full_datastore_once_it_is_applied() {
         cell.set_store("default", StorePlace::Class { class, folder }).await;
         let admin = cell.admin().await;
         admin.v1("POST /datastores/spare/drain", json!({})).await.expect(200);
-        run(&cell, "db", json!({ "HostConfig": { "Binds": ["data:/data"] } })).await;
+        admin.docker("POST /volumes/create", json!({ "Name": "data" })).await.expect(201);
+        run(&cell, "db", json!({ "mounts": [{ "path": "/data", "source": "data" }] })).await;
         admin.v1("PATCH /datastores/spare", json!({ "maintenance": false })).await.expect(200);
 
         let plan = client.cell_plan().await.unwrap();

@@ -44,7 +44,7 @@ fn orphaned_disks(fleet: &Fleet, host: HostId) -> impl Iterator<Item = (Containe
         |id, datastore| fleet.container(id).and_then(|vm| vm.datastore) == Some(datastore);
     let reachable =
         fleet.leftovers_on(host).filter(move |(id, on)| reaches(*on) && !is_in_use(*id, *on));
-    // The epoch lets the node tell apart the orders for two moves that failed in quick succession.
+    // The epoch lets the node distinguish the orders for two moves that failed in quick succession.
     reachable.map(move |(id, datastore)| {
         let copy = fleet.last_delta_copy(id).filter(|it| it.manner == Manner::Cold);
         let epoch = Epoch(copy.map_or(0, |it| it.number.count));
@@ -135,7 +135,7 @@ fn numa_ids(host: &berth_model::Host, nodes: NumaNodes) -> Vec<u16> {
 }
 
 /// Chooses the datastore from which to read the base disk: the delta disk's datastore if it has the
-/// image, otherwise the reachable datastore with the lowest id, preferring one that is not in
+/// image, otherwise the reachable datastore with the lowest id, preferring a datastore that is not in
 /// maintenance. If none is reachable, falls back to the lowest id overall, because dropping the order
 /// would stop the running VM.
 fn image_datastore(

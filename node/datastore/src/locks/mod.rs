@@ -95,7 +95,7 @@ pub fn lock_byte(file: &File, byte: u16) -> io::Result<()> {
 /// Keeps QEMU from opening a disk for writing until `disk` is closed. Returns false if a process already
 /// has it open for writing.
 pub fn exclude_writers(disk: &File) -> io::Result<bool> {
-    // QEMU locks byte 100 + n for each permission n that it uses, and 200 + n for each that it denies.
+    // QEMU locks byte 100 + n while it uses permission n, and 200 + n while it denies that permission to others.
     const WRITES: u16 = 101;
     const DENIES_WRITES: u16 = 201;
     lock_byte(disk, DENIES_WRITES)?;

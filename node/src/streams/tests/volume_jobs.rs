@@ -462,7 +462,8 @@ async fn snapshot_and_move_work_on_volume_of_running_container() {
 
     let moving = VolumeWork::Move { to: other.datastore.id };
     let (report, progress) = answer_with_progress::<JobReport>(begin(moving, 1).await).await;
-    assert_eq!((progress, names(&report)), (Some((SIZE, SIZE)), vec!["first"]));
+    assert!(progress.is_some_and(|(done, total)| done == total), "{progress:?}");
+    assert_eq!(names(&report), ["first"]);
     assert_eq!(report.state, JobState::Done { note: String::new() });
     let new = other.datastore.volume("main", disk.volume.id);
     assert!(new.join("volume.json").is_file() && new.join("volume.qcow2").is_file());

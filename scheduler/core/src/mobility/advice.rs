@@ -165,6 +165,26 @@ pub fn moves_to_datastore(
         };
         return move_at_rest(fleet, vm, Some(disks), fleet.hosts_at(disks.to).filter(is_wanted));
     }
+    let own = vm.state.charged().and_then(|(id, _)| fleet.host(id)).filter(|own| {
+        let is_only = || {
+            fleet
+                .hosts_at(disks.to)
+                .all(|it| it.id == own.id || it.cluster != own.cluster || it.maintenance)
+        };
+        own.facts.datastores.contains_key(&disks.to)
+            && cluster.is_none_or(|id| id == own.cluster)
+            && host.or(vm.spec.demand.host).map_or_else(is_only, |id| id == own.id)
+    });
+    match own {
+        Some(own) if cold => return move_at_rest(fleet, vm, Some(disks), [own].into_iter()),
+        Some(_) => {
+            return Err(refuse(
+                "a live move of its disks needs a target host other than its own that reaches the \
+             datastore; use `berth migrate --cold --datastore`, which restarts it",
+            ));
+        }
+        None => {}
+    }
     let group = MoveGroup::of(fleet, vm.id, MoveInitiator::Operator { cold });
     let mut group = group.ok_or_else(|| immovable(vm, MigrationBlocker::NotRunning))?;
     fleet.may_leave(vm).map_err(|why| immovable(vm, why))?;
@@ -184,8 +204,7 @@ pub fn moves_to_datastore(
     let mut hosts = fleet.hosts_of(cluster).filter(is_wanted).peekable();
     if hosts.peek().is_none() {
         return Err(refuse(
-            "while it runs, its disks move by a migration, which needs a target host other than its own \
-             that reaches the datastore; stop it, or choose another host, cluster or datastore",
+            "no host of the cluster reaches the datastore; choose another host, cluster or datastore",
         ));
     }
     let mut targets = group.targets_among(hosts, None)?;

@@ -15,7 +15,7 @@ const PLANTED: [(Bug, &str); 5] = [
 ];
 /// Maximum number of seeds tried before an injected bug counts as missed.
 const SEEDS_MAX: u64 = 3000;
-const CHECKS: usize = 20;
+const CHECKS: usize = 23;
 
 #[test]
 fn swarm_seeds_pass_and_cover_every_pair_of_placement_features() {

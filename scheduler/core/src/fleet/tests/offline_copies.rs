@@ -203,6 +203,25 @@ fn cold_migration_holds_the_stopped_vm_until_its_disks_have_arrived() {
 }
 
 #[test]
+fn cold_move_to_a_datastore_needs_no_second_host() {
+    let mut cell = running();
+    let mut facts = migrating(storing(1, &[101, 102]));
+    facts.labels.insert(COPIES_DISKS_LABEL.to_owned(), "1".to_owned());
+    cell.host(1, facts);
+    let disks = DiskMove { container: vm_id(1), to: store_id(102), with_volumes: true };
+    let live = moves_to_datastore(&cell.fleet, disks, (None, None), false).unwrap_err().to_string();
+    assert!(live.contains("--cold"), "{live}");
+    assert!(cell.apply(migrate(&[(1, 1)], Cold)).unwrap_err().to_string().contains("already on"));
+    cell.begin_move();
+    assert!(cell.state(1).is_stopping());
+    cell.exited(1, 1, Epoch(1), 0);
+    cell.apply_as_system(cell.copied(1)).unwrap();
+    assert_eq!((cell.places(), cell.fleet.awaits_disks(vm_id(1))), ([102; 2], true));
+    cell.discarded(1, 1);
+    assert_eq!(Planner::default().plan(&Arc::new(cell.fleet.clone()), 0).items.len(), 1);
+}
+
+#[test]
 fn delta_disk_that_the_target_already_had_is_not_discarded() {
     let mut cell = stopped();
     cell.begin_move();

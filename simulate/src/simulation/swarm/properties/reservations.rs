@@ -36,7 +36,12 @@ pub fn convert(cell: &mut Cell, held: &Reservation) -> Result<Option<ContainerId
         // host labels that the VM's volumes added.
         let mut own = Demand { disk: reserved.disk, disks: Vec::new(), ..vm.spec.demand.clone() };
         own.host_labels.retain(|name, _| !name.starts_with("berth."));
-        if own != *reserved || !has_own_label && *vm.labels() != held.wish.labels {
+        let mut labels = vm.labels().clone();
+        // The endpoint's disk limits become labels.
+        labels.retain(|name, _| {
+            !berth_model::container::disk_limits::LABELS.contains(&name.as_str())
+        });
+        if own != *reserved || !has_own_label && labels != held.wish.labels {
             return Err(format!("reservation: {:?} became {:?}", held.wish, (own, vm.labels())));
         }
     }

@@ -301,7 +301,7 @@ impl Fleet {
         let was_leftover = was_ordered && self.has_leftover(host, id);
         if was_leftover {
             self.put_leftover(at, host, id, None);
-            // The host may be the only one that can discard the container VM's current disk.
+            // Possibly no other host can discard the container VM's current disk.
             if self.feature_level >= FeatureLevel::HOST_GROUPS
                 && self.indexes.unassigned_removals.contains(&id)
             {

@@ -39,7 +39,7 @@ pub(crate) struct MigrationCandidate {
     pub(super) delta: DatastoreId,
     /// Set if the migration is to move disks that the target host may reach.
     pub disk_move: Option<DiskMove>,
-    /// The VM is not running, so only its disks move, and it needs no capacity on the target.
+    /// Only the VM's disks move, while it is stopped, so it needs no capacity on the target.
     pub(super) is_at_rest: bool,
     /// Whether all VMs that migrate together with this VM have the same target host. [`Origin`]
     /// describes this field and `brings_peers` in full.

@@ -19,6 +19,7 @@ mod candidates;
 mod copies;
 mod drains;
 mod groups;
+mod limits;
 mod lookahead;
 mod offline;
 mod outcomes;

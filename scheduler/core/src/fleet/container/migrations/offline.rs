@@ -17,10 +17,10 @@ use crate::fleet::{ApplyContext, Fleet};
 use berth_model::change::{Answer, Change};
 use berth_model::disk_copy::{COPIES_DISKS_LABEL, DiskCopyReport};
 use berth_model::migration::{MigrationCost, MigrationNumber};
-use berth_model::mobility::{Manner, Migration, MigrationBlocker, MigrationOutcome};
+use berth_model::mobility::{Manner, Migration, MigrationBlocker, MigrationOutcome, Move};
 use berth_model::{
     Bytes, ContainerId, ContainerVm, DatastoreId, Epoch, FeatureLevel, Host, JobReport, JobState,
-    Resources, Timestamp, VmState, Volume, VolumeId, VolumeWork,
+    Resources, Timestamp, Usage, VmState, Volume, VolumeId, VolumeWork,
 };
 use std::sync::Arc;
 
@@ -117,6 +117,27 @@ impl Fleet {
         ))
     }
 
+    /// Builds the candidate for a cold move to the VM's own host, which moves only its disks. The VM then starts
+    /// by ordinary placement, so it reserves no capacity.
+    pub(super) fn candidate_in_place(
+        &self,
+        vm: &ContainerVm,
+        one: Move,
+    ) -> Option<MigrationCandidate> {
+        let (host, _) = vm.state.charged().filter(|(host, _)| *host == one.to)?;
+        let is_possible = self.feature_level >= FeatureLevel::HOST_GROUPS
+            && one.manner == Manner::Cold
+            && matches!(self.may_leave(vm), Ok(()) | Err(MigrationBlocker::Pinned));
+        let (source, delta) = (self.host(host).filter(|_| is_possible)?, vm.datastore?);
+        let matched = self.matched(vm.endpoint(), vm.labels());
+        Some(MigrationCandidate::at_rest(
+            Arc::new(vm.clone()),
+            (host, source.cluster),
+            matched,
+            delta,
+        ))
+    }
+
     pub(in crate::fleet) fn report_disk_copy(
         &mut self,
         at: ApplyContext,
@@ -180,7 +201,7 @@ impl Fleet {
             && self.container(migration.container).is_some_and(|vm| self.is_at_rest(vm))
     }
 
-    /// Whether the container VM was not running when the migration began.
+    /// Whether the migration holds no capacity for a run.
     fn moves_only_disks(&self, migration: &Migration) -> bool {
         self.feature_level >= FeatureLevel::HOST_GROUPS
             && self.room_of(migration).is_some_and(|room| room.charge == Resources::default())
@@ -200,7 +221,7 @@ impl Fleet {
         sent: Bytes,
     ) -> ContainerId {
         let has_capacity = self.migration_of(id).is_some_and(|open| !self.moves_only_disks(open));
-        let Some((migration, _)) = self.take_open(at, id) else { return id };
+        let Some((migration, room)) = self.take_open(at, id) else { return id };
         self.switch_to_copies(at, (id, migration.from), &migration.copies);
         self.repin(at, id, migration.cluster);
         self.change_container(at, id, |vm| {
@@ -208,7 +229,13 @@ impl Fleet {
                 *refused = None;
             }
         });
-        if has_capacity {
+        // The quota has not counted the stopped VM, so other VMs may have used its share.
+        let Resources { cpu, memory } = room.map(|room| room.charge).unwrap_or_default();
+        if has_capacity
+            && self
+                .quota_short(migration.endpoint, Usage { cpu, memory, ..Usage::default() })
+                .is_none()
+        {
             let _ = self.atomically(|fleet| fleet.start_on(at, id, migration.to, true));
         }
         let total_ms = at.time.0.saturating_sub(migration.since.0);
