@@ -122,7 +122,7 @@ function Target({ vm }: { vm: Vm }): JSX.Element {
       <datalist id="hosts">{hosts.filter(({ name }) => name !== vm.host).map(({ name }) => <option value={name} />)}</datalist>
       <label class="field">
         Target datastore
-        <input name="datastore" placeholder={isRunning ? "Keep the disks where they are" : ""} required={!isRunning} autocomplete="off" />
+        <input name="datastore" placeholder={isRunning ? "Keep the disks where they are" : ""} autocomplete="off" />
       </label>
       {isRunning && <label><input type="checkbox" name="cold" /> Stop it and start it there instead</label>}
     </>
