@@ -17,8 +17,8 @@ use serde::{Deserialize, Serialize};
 /// Label of hosts whose nodes support offline disk copies.
 pub const COPIES_DISKS_LABEL: &str = "berth.copies-disks";
 
-/// The end of a target's error if it has the disk from another move. That disk must be kept.
-pub const TARGET_OCCUPIED: &str = "already holds a disk; delete it";
+/// Marks the epoch of an order to discard a failed copy. No run has such an epoch.
+const FAILED_COPY: u64 = 1 << 63;
 
 /// The order that both nodes of a copy receive.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,8 +66,6 @@ pub enum DiskCopyReport {
         container: ContainerId,
         number: MigrationNumber,
         why: String,
-        /// The target had a delta disk before the migration.
-        keeps_delta: bool,
     },
     /// The volume, as it was in `epoch`, is complete and durable on the target of its job `since`.
     VolumeCopied {
@@ -75,4 +73,21 @@ pub enum DiskCopyReport {
         since: Timestamp,
         epoch: Epoch,
     },
+}
+
+/// Returns the [`DiskCopy::token`] of a cold migration.
+pub fn migration_token(number: MigrationNumber) -> String {
+    format!("migration {number}")
+}
+
+/// Returns the epoch of the order that discards a failed move's delta disk. That order spares a complete disk
+/// with another token: after a restore of the cell, it may be the only copy.
+pub fn failed_copy_epoch(token: &[u8]) -> Epoch {
+    use sha2::Digest as _;
+    let digest = sha2::Sha256::digest(token);
+    Epoch(digest.iter().take(8).fold(0, |sum, byte| sum << 8 | u64::from(*byte)) | FAILED_COPY)
+}
+
+pub const fn is_failed_copy(epoch: Epoch) -> bool {
+    epoch.0 & FAILED_COPY != 0
 }

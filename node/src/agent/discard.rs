@@ -11,7 +11,7 @@ use super::Agent;
 use crate::assignment_diff::LocalVm;
 use crate::output;
 use actix::{ActorFutureExt as _, AsyncContext as _, Context, WrapFuture as _};
-use berth_model::{ContainerId, DatastoreId, Fact, Want};
+use berth_model::{ContainerId, DatastoreId, Epoch, Fact, Want};
 use berth_node_datastore::Datastore;
 use std::fs;
 use std::io;
@@ -75,6 +75,20 @@ impl Agent {
         });
     }
 
+    /// Repeats the deletions that have failed. Gives up on a container whose order is now for its disk on
+    /// another datastore. The cell orders the deletion again later.
+    pub(super) fn retry_discards(&mut self, context: &mut Context<Self>) {
+        for (container, datastore) in std::mem::take(&mut self.failed_discards) {
+            let order = self.assignment.as_ref().and_then(|it| it.vms.get(&container));
+            if order.is_some_and(|order| order.datastore != datastore) {
+                self.local.remove(&container);
+                self.settle(context);
+            } else {
+                self.discard(container, datastore, context);
+            }
+        }
+    }
+
     pub(super) fn discard(
         &mut self,
         container: ContainerId,
@@ -91,11 +105,16 @@ impl Agent {
             return;
         };
         let inspection = self.inspections.get(&container).cloned();
+        let epoch = self.discard_orders.get(&container).map_or(Epoch(0), |order| order.epoch);
         let discarding = async move {
             if let Some(inspection) = inspection {
                 inspection.close().await;
             }
-            let work = move || discard(&reached, container);
+            let work =
+                move || match crate::streams::is_spared(&reached.container(container), epoch)? {
+                    true => Ok(None),
+                    false => discard(&reached, container),
+                };
             tokio::task::spawn_blocking(work).await.unwrap_or_else(|p| Err(io::Error::other(p)))
         };
         context.spawn(discarding.into_actor(self).map(
@@ -164,7 +183,7 @@ impl Agent {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use berth_model::Epoch;
+
     use berth_node_datastore::DatastoreOptions;
 
     const CONTAINER: ContainerId = ContainerId::from_bytes([5; 32]);

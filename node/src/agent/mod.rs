@@ -336,9 +336,7 @@ impl Agent {
     }
 
     fn tick(&mut self, context: &mut Context<Self>) {
-        for (container, datastore) in std::mem::take(&mut self.failed_discards) {
-            self.discard(container, datastore, context);
-        }
+        self.retry_discards(context);
         self.answer_roll_call();
         self.send();
     }

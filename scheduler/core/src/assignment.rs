@@ -8,6 +8,7 @@
 
 use crate::fleet::Fleet;
 use berth_model::container::StopOrder;
+use berth_model::disk_copy::{failed_copy_epoch, migration_token};
 use berth_model::mobility::Manner;
 use berth_model::{
     Assignment, ContainerId, ContainerVm, DatastoreId, Epoch, Generation, HostId, NumaNodes,
@@ -44,10 +45,16 @@ fn orphaned_disks(fleet: &Fleet, host: HostId) -> impl Iterator<Item = (Containe
         |id, datastore| fleet.container(id).and_then(|vm| vm.datastore) == Some(datastore);
     let reachable =
         fleet.leftovers_on(host).filter(move |(id, on)| reaches(*on) && !is_in_use(*id, *on));
-    // The epoch lets the node distinguish the orders for two moves that failed in quick succession.
+    // The epoch lets the node distinguish the orders for two moves in quick succession.
     reachable.map(move |(id, datastore)| {
         let copy = fleet.last_delta_copy(id).filter(|it| it.manner == Manner::Cold);
-        let epoch = Epoch(copy.map_or(0, |it| it.number.count));
+        let epoch = match copy {
+            Some(copy) if copy.copies.delta == Some(datastore) => {
+                failed_copy_epoch(migration_token(copy.number).as_bytes())
+            }
+            Some(copy) => Epoch(copy.number.count),
+            None => Epoch(0),
+        };
         (id, VmOrder { epoch, datastore, want: Want::Discard })
     })
 }

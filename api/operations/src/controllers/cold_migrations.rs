@@ -8,7 +8,7 @@ use crate::listener::stopped;
 use crate::streams::StreamError;
 use berth_model::Bytes;
 use berth_model::command::CommandBody;
-use berth_model::disk_copy::{DiskCopy, DiskCopyReport, StoredDisk, TARGET_OCCUPIED};
+use berth_model::disk_copy::{DiskCopy, DiskCopyReport, StoredDisk, migration_token};
 use berth_model::migration::{MigrationNumber, Progress};
 use berth_model::mobility::Migration;
 use berth_model::stream::StreamRequest;
@@ -71,7 +71,7 @@ fn disks_of(fleet: &Fleet, migration: &Migration) -> Vec<DiskCopy> {
         let volume = fleet.volume(*id)?;
         Some((StoredDisk::Volume(Box::new(volume.clone())), volume.datastore()?, *to))
     });
-    let token = format!("migration {}", migration.number);
+    let token = migration_token(migration.number);
     let disks = delta.into_iter().chain(volumes);
     disks.map(|(disk, from, to)| DiskCopy { disk, from, to, token: token.clone() }).collect()
 }
@@ -102,11 +102,7 @@ async fn migrate(controllers: Arc<Controllers>, copies: Vec<DiskCopy>, migration
     let report = tokio::select! {
         copied = copying => match copied {
             Ok(sent) => DiskCopyReport::Copied { container, number, sent },
-            Err(error) => {
-                let why = error.to_string();
-                let keeps_delta = why.ends_with(&format!("{container} {TARGET_OCCUPIED}"));
-                DiskCopyReport::Failed { container, number, why, keeps_delta }
-            }
+            Err(error) => DiskCopyReport::Failed { container, number, why: error.to_string() },
         },
         never = reporting => match never {},
     };

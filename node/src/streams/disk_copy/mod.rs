@@ -7,6 +7,8 @@
 mod source;
 mod target;
 
+pub use target::is_spared;
+
 use super::volume_jobs::blocking;
 use super::{StreamContext, StreamEnd, close, reachable_datastore, refuse, send};
 use crate::vm::migration::files::next_chunk;

@@ -13,8 +13,8 @@ use super::source::VOLUME_RECORDS;
 use super::{BACKING_FILE, DELTA_FILE, location};
 use crate::vm::migration::files::is_transferred;
 use crate::volumes::{self, DISK_FILE, markers, mirror_copy};
-use berth_model::VolumePlace;
-use berth_model::disk_copy::{DiskCopy, FileChunk, StoredDisk, TARGET_OCCUPIED};
+use berth_model::disk_copy::{DiskCopy, FileChunk, StoredDisk, failed_copy_epoch, is_failed_copy};
+use berth_model::{Epoch, VolumePlace};
 use berth_node_base::files::{found, read_bounded, sync_directory};
 use berth_node_datastore::Datastore;
 use rustix::fs::{FlockOperation, flock};
@@ -57,7 +57,10 @@ impl Target {
             if copy.token.is_empty() {
                 return Ok(None);
             }
-            return Err(io::Error::other(format!("{} {TARGET_OCCUPIED}", directory.display())));
+            return Err(io::Error::other(format!(
+                "{} already holds a disk; delete it",
+                directory.display()
+            )));
         }
         volumes::delete(datastore.move_to_trash(&directory)?)?;
         volumes::make_directory(&directory)?;
@@ -133,6 +136,18 @@ impl Target {
             true => Ok(()),
             false => Err(io::Error::other("its directory was deleted")),
         }
+    }
+}
+
+/// Whether an order with this epoch must spare a container's directory, because it is for a failed move and the
+/// directory has a complete disk from elsewhere.
+pub fn is_spared(directory: &Path, epoch: Epoch) -> io::Result<bool> {
+    if !is_failed_copy(epoch) || directory.join(INCOMING_FILE).try_exists()? {
+        return Ok(false);
+    }
+    match found(read_bounded(&directory.join(COPIED_FILE)))? {
+        Some(token) => Ok(failed_copy_epoch(&token) != epoch),
+        None => directory.join(DELTA_FILE).try_exists(),
     }
 }
 

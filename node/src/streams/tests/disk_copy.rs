@@ -4,7 +4,7 @@ use super::*;
 use crate::test_host::write_disk;
 use crate::volumes::{describe, find, mirror_copy};
 use berth_model::Bytes;
-use berth_model::disk_copy::{DiskCopy, FileChunk, StoredDisk};
+use berth_model::disk_copy::{DiskCopy, FileChunk, StoredDisk, failed_copy_epoch};
 use berth_wire::codec::encode;
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
@@ -64,6 +64,11 @@ async fn complete_copy_keeps_holes_and_is_never_replaced() {
     let other = relay(&order(delta(), hosts, "b"), hosts).await;
     assert!(matches!(&other, FromNode::Failed(why) if why.contains("already holds")), "{other:?}");
     assert_eq!(fs::read_to_string(new.join("delta.qcow2")).unwrap(), "written since");
+    let spares = |epoch| is_spared(&new, epoch).unwrap();
+    assert_eq!(
+        [failed_copy_epoch(b"a"), failed_copy_epoch(b"b"), Epoch(1)].map(spares),
+        [false, true, false]
+    );
 }
 
 #[actix_rt::test]

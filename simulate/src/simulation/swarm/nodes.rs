@@ -168,12 +168,7 @@ fn run_controllers(cell: &mut Cell) -> Result<(), Violation> {
         let (container, number) = (open.container, open.number);
         let report = match cell.fault(200) {
             true if cell.fault(700) => continue,
-            true => DiskCopyReport::Failed {
-                container,
-                number,
-                why: "it failed".to_owned(),
-                keeps_delta: false,
-            },
+            true => DiskCopyReport::Failed { container, number, why: "it failed".to_owned() },
             false => DiskCopyReport::Copied { container, number, sent: berth_model::Bytes::ZERO },
         };
         cell.count("offline copies");

@@ -9,7 +9,9 @@ use crate::mobility::{
 };
 use crate::planner::Planner;
 use berth_model::command::Decision;
-use berth_model::disk_copy::{COPIES_DISKS_LABEL, DiskCopyReport};
+use berth_model::disk_copy::{
+    COPIES_DISKS_LABEL, DiskCopyReport, failed_copy_epoch, migration_token,
+};
 use berth_model::migration::MIRRORS_LABEL;
 use berth_model::mobility::Manner::{Cold, Live};
 use berth_model::mobility::{Cause, DiskMove, MigrationReason};
@@ -138,12 +140,7 @@ fn interrupted_move_keeps_the_source_deletes_the_copies_and_ignores_a_late_resul
         },
         |cell| {
             let (container, number) = (vm_id(1), cell.fleet.migration_of(vm_id(1)).unwrap().number);
-            let failed = DiskCopyReport::Failed {
-                container,
-                number,
-                why: "full".to_owned(),
-                keeps_delta: false,
-            };
+            let failed = DiskCopyReport::Failed { container, number, why: "full".to_owned() };
             cell.apply_as_system(CommandBody::ReportDiskCopy(failed)).unwrap();
         },
     ];
@@ -222,17 +219,13 @@ fn cold_move_to_a_datastore_needs_no_second_host() {
 }
 
 #[test]
-fn delta_disk_that_the_target_already_had_is_not_discarded() {
+fn order_to_discard_a_failed_copy_identifies_its_move() {
     let mut cell = stopped();
     cell.begin_move();
-    let (container, number) = (vm_id(1), cell.fleet.migration_of(vm_id(1)).unwrap().number);
-    let failed =
-        DiskCopyReport::Failed { container, number, why: String::new(), keeps_delta: true };
-    cell.apply_as_system(CommandBody::ReportDiskCopy(failed)).unwrap();
-    assert_eq!(
-        (cell.fleet.migrations().len(), cell.fleet.leftovers_on(host_id(2)).count()),
-        (0, 0)
-    );
+    let token = migration_token(cell.fleet.migration_of(vm_id(1)).unwrap().number);
+    cell.apply(CommandBody::CancelMigration { container: vm_id(1) }).unwrap();
+    let order = &crate::assignment::assignment_for(&cell.fleet, host_id(2)).vms[&vm_id(1)];
+    assert_eq!(order.epoch, failed_copy_epoch(token.as_bytes()));
 }
 
 #[test]

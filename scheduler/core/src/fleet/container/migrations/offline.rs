@@ -33,12 +33,14 @@ impl Fleet {
     /// Whether the planner must wait with the container VM: its disks are being copied, or a host is deleting
     /// the delta disk that the copy has left. That host could not do so while it runs the VM.
     pub fn awaits_disks(&self, id: ContainerId) -> bool {
+        // The current delta disk is never discarded, even if a restored cell records it as left over.
+        let current = self.container(id).and_then(|vm| vm.datastore);
         let is_clearing = |last: &Migration| {
             [last.from, last.to].into_iter().filter_map(|host| self.host(host)).any(|host| {
                 is_connected(&host.state)
-                    && self
-                        .leftovers_on(host.id)
-                        .any(|(own, on)| own == id && host.facts.datastores.contains_key(&on))
+                    && self.leftovers_on(host.id).any(|(own, on)| {
+                        own == id && Some(on) != current && host.facts.datastores.contains_key(&on)
+                    })
             })
         };
         self.offline_copy_of(id).is_some()
@@ -157,16 +159,12 @@ impl Fleet {
             }
             DiskCopyReport::Copied { container, number, sent } => source(self, container, number)
                 .map(|_| self.arrive_with_copies(at, container, sent)),
-            DiskCopyReport::Failed { container, number, why, keeps_delta } => {
-                source(self, container, number).map(|_| {
-                    let target = self.migration_of(container).map(|open| open.to);
+            DiskCopyReport::Failed { container, number, why } => source(self, container, number)
+                .map(|_| {
                     self.end_on_source_and_drop_copies(at, container, &why);
-                    if let Some(target) = target.filter(|_| keeps_delta) {
-                        self.put_leftover(at, target, container, None);
-                    }
+
                     container
-                })
-            }
+                }),
         };
         Ok(container.map_or(Change::Nothing, |container| Change::ContainerChanged { container }))
     }

@@ -39,7 +39,7 @@ pub fn migration_commands() -> impl Strategy<Value = CommandBody> {
             let (container, number) = (vm_id(n), MigrationNumber { incarnation: Incarnation(0), count: 0 });
             CommandBody::ReportDiskCopy(match is_done {
                 true => DiskCopyReport::Copied { container, number, sent: berth_model::Bytes::ZERO },
-                false => DiskCopyReport::Failed { container, number, why: "x".to_owned(), keeps_delta: false },
+                false => DiskCopyReport::Failed { container, number, why: "x".to_owned() },
             })
         }),
         4 => (vm(), host(), 100..103_u8, any::<bool>(), mode).prop_map(|(n, to, store, with_volumes, mode)| {
