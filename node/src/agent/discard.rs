@@ -10,6 +10,7 @@
 use super::Agent;
 use crate::assignment_diff::LocalVm;
 use crate::output;
+use crate::vm::copy_markers::is_spared;
 use actix::{ActorFutureExt as _, AsyncContext as _, Context, WrapFuture as _};
 use berth_model::{ContainerId, DatastoreId, Epoch, Fact, Want};
 use berth_node_datastore::Datastore;
@@ -110,11 +111,10 @@ impl Agent {
             if let Some(inspection) = inspection {
                 inspection.close().await;
             }
-            let work =
-                move || match crate::streams::is_spared(&reached.container(container), epoch)? {
-                    true => Ok(None),
-                    false => discard(&reached, container),
-                };
+            let work = move || match is_spared(&reached.container(container), epoch)? {
+                true => Ok(None),
+                false => discard(&reached, container),
+            };
             tokio::task::spawn_blocking(work).await.unwrap_or_else(|p| Err(io::Error::other(p)))
         };
         context.spawn(discarding.into_actor(self).map(

@@ -33,7 +33,6 @@ mod logs;
 pub mod volume_jobs;
 mod volumes;
 
-pub(crate) use disk_copy::is_spared;
 pub use listener::serve;
 
 use crate::agent::{InspectVm, Locate, Located};

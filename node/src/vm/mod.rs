@@ -30,6 +30,7 @@
 //! This module neither decides what to run nor talks to schedulers.
 
 mod actor;
+pub(crate) mod copy_markers;
 mod dhcp_leases;
 mod disk_claim;
 mod exec;

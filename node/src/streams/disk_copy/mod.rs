@@ -7,10 +7,9 @@
 mod source;
 mod target;
 
-pub use target::is_spared;
-
 use super::volume_jobs::blocking;
 use super::{StreamContext, StreamEnd, close, reachable_datastore, refuse, send};
+use crate::vm::copy_markers::DELTA_FILE;
 use crate::vm::migration::files::next_chunk;
 use berth_model::disk_copy::{DiskCopy, FileChunk, StoredDisk};
 use berth_model::stream::{FromNode, MESSAGE_MAX, OutputStream, StreamRefusal, ToNode};
@@ -28,7 +27,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use target::Target;
 
-const DELTA_FILE: &str = "delta.qcow2";
 /// The name under which the source's backing file of a delta disk is sent.
 const BACKING_FILE: &str = "source-backing.qcow2";
 const TARGET_FULL: &str = "the target's datastore is full";

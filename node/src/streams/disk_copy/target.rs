@@ -1,20 +1,16 @@
 //! The directory that receives an offline copy of a disk. Blocks on the datastore.
 //!
-//! ```text
-//! <directory>/incoming    the move's token, locked by the attempt that writes the copy
-//! <directory>/copied      the same file, renamed once the copy is complete and durable
-//! ```
-//!
 //! Guarantees:
 //! - A complete disk is never replaced, however late an attempt of an earlier leader arrives.
 //! - The directory is created once. An attempt fails if the cell's clean-up deletes it meanwhile.
 
 use super::source::VOLUME_RECORDS;
-use super::{BACKING_FILE, DELTA_FILE, location};
+use super::{BACKING_FILE, location};
+use crate::vm::copy_markers::{COPIED_FILE, DELTA_FILE, INCOMING_FILE};
 use crate::vm::migration::files::is_transferred;
 use crate::volumes::{self, DISK_FILE, markers, mirror_copy};
-use berth_model::disk_copy::{DiskCopy, FileChunk, StoredDisk, failed_copy_epoch, is_failed_copy};
-use berth_model::{Epoch, VolumePlace};
+use berth_model::VolumePlace;
+use berth_model::disk_copy::{DiskCopy, FileChunk, StoredDisk};
 use berth_node_base::files::{found, read_bounded, sync_directory};
 use berth_node_datastore::Datastore;
 use rustix::fs::{FlockOperation, flock};
@@ -23,9 +19,6 @@ use std::io;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-
-const INCOMING_FILE: &str = "incoming";
-const COPIED_FILE: &str = "copied";
 
 pub(super) struct Target {
     pub datastore: Arc<Datastore>,
@@ -136,18 +129,6 @@ impl Target {
             true => Ok(()),
             false => Err(io::Error::other("its directory was deleted")),
         }
-    }
-}
-
-/// Whether an order with this epoch must spare a container's directory, because it is for a failed move and the
-/// directory has a complete disk from elsewhere.
-pub fn is_spared(directory: &Path, epoch: Epoch) -> io::Result<bool> {
-    if !is_failed_copy(epoch) || directory.join(INCOMING_FILE).try_exists()? {
-        return Ok(false);
-    }
-    match found(read_bounded(&directory.join(COPIED_FILE)))? {
-        Some(token) => Ok(failed_copy_epoch(&token) != epoch),
-        None => directory.join(DELTA_FILE).try_exists(),
     }
 }
 

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::test_host::write_disk;
+use crate::vm::copy_markers::is_spared;
 use crate::volumes::{describe, find, mirror_copy};
 use berth_model::Bytes;
 use berth_model::disk_copy::{DiskCopy, FileChunk, StoredDisk, failed_copy_epoch};
