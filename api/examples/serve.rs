@@ -22,8 +22,8 @@ use berth_model::command::{CommandBody, NewToken, Principal};
 use berth_model::view::{HostPhase, bounds};
 use berth_model::volume::{DEFAULT_STORE, StorePlace};
 use berth_model::{
-    Bytes, ContainerVm, Credential, DatastoreId, Demand, EndpointId, Grant, HostFacts, HostState,
-    MilliCpus, PlacementSpec, RequestId, ReservationId,
+    Bytes, ContainerVm, Credential, DatastoreId, Demand, EndpointId, FeatureLevel, Grant,
+    HostFacts, HostState, MilliCpus, PlacementSpec, RequestId, ReservationId,
 };
 use berth_scheduler::{PlaceItemRequest, PlaceMode, PlaceRequest, Request};
 use cell::{Cell, Size, http, node};
@@ -69,6 +69,7 @@ async fn create_example_objects(cell: &Cell, size: Size) {
     create_volume_schedules(cell).await;
     create_container_networks(cell).await;
     create_endpoint_objects(cell).await;
+    create_services(cell).await;
     add_datastores(cell, size).await;
     post(cell, "/v1/clusters", json!({"name": "spare"})).await;
     post(cell, "/v1/endpoints", json!({"name": "spare"})).await;
@@ -162,6 +163,29 @@ async fn create_endpoint_objects(cell: &Cell) {
         let runs = |vm: &ContainerVm| vm.name == name && vm.state.name() == "running";
         cell.until(|fleet| fleet.containers().any(runs)).await;
     }
+}
+
+/// Creates the services, secrets and configs of the endpoint `shop`. The quota keeps a generated
+/// request from starting thousands of tasks.
+async fn create_services(cell: &Cell) {
+    let (admin, shop) = (cell.admin().await, cell.tenant("shop").await);
+    cell.until(|fleet| fleet.feature_level() >= FeatureLevel::SERVICES).await;
+    admin.v1("PATCH /endpoints/shop", json!({"quota": {"container_vms": 12}})).await.expect(200);
+    for (kind, name) in
+        [("secrets", "password"), ("secrets", "spare"), ("configs", "banner"), ("configs", "spare")]
+    {
+        let body = json!({"name": name, "data_base64": "aGVsbG8="});
+        shop.v1(&format!("POST /{kind}"), body).await.expect(201);
+    }
+    for name in ["web", "spare"] {
+        let body = json!({
+            "name": name, "image": "busybox", "command": ["sleep"], "cpu_millis": 100,
+            "memory_bytes": 64 << 20,
+        });
+        shop.v1("POST /services", body).await.expect(201);
+    }
+    // A rollback needs previous settings.
+    shop.v1("POST /services/web/scale", json!({"replicas": 2})).await.expect(200);
 }
 
 async fn create_volume_schedules(cell: &Cell) {

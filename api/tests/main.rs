@@ -20,6 +20,7 @@ mod monitoring;
 mod placement;
 mod quorum_loss;
 mod reservations;
+mod services_v1;
 mod settings;
 mod tenants;
 mod volume_jobs;

@@ -41,6 +41,10 @@ enum Verb {
         verb: setup::context::Verb,
     },
     Assets(setup::assets::Arguments),
+    SecretKey {
+        #[command(subcommand)]
+        verb: setup::secret_key::Verb,
+    },
     Up(berth_local_cell::arguments::UpArguments),
     Down(berth_local_cell::arguments::DownArguments),
     /// Run a scheduler replica.
@@ -94,6 +98,14 @@ enum Verb {
     WhatIf {
         #[command(subcommand)]
         question: verbs::placement::capacity::WhatIf,
+    },
+    Service {
+        #[command(subcommand)]
+        verb: verbs::service::Verb,
+    },
+    Secret {
+        #[command(subcommand)]
+        verb: verbs::secret::Verb,
     },
     Apply(verbs::settings::ApplyArguments),
     Export(verbs::settings::ExportArguments),
@@ -361,6 +373,10 @@ fn run(arguments: Arguments) -> Result<()> {
         Verb::WhatIf { question } => {
             verb(start_logging("warn"), verbs::placement::capacity::what_if(question))
         }
+        Verb::Service { verb: service } => {
+            verb(start_logging("warn"), verbs::service::run(service))
+        }
+        Verb::Secret { verb: secret } => verb(start_logging("warn"), verbs::secret::run(secret)),
         Verb::Apply(arguments) => verb(start_logging("warn"), verbs::settings::apply(arguments)),
         Verb::Export(arguments) => verb(start_logging("warn"), verbs::settings::export(arguments)),
         Verb::Events(arguments) => verb(start_logging("warn"), verbs::events::run(arguments)),
@@ -414,6 +430,7 @@ fn run(arguments: Arguments) -> Result<()> {
         Verb::Join(arguments) => verb(start_logging("warn"), setup::join::run(*arguments)),
         Verb::Doctor(arguments) => verb(start_logging("warn"), doctor::run(arguments)),
         Verb::Context { verb } => setup::context::run(verb),
+        Verb::SecretKey { verb } => setup::secret_key::run(verb),
         Verb::Assets(arguments) => setup::assets::run(&arguments),
         Verb::ShutdownHook { config, flush } => {
             verb(start_logging("warn"), setup::shutdown::run(&config, flush))

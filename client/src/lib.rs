@@ -35,6 +35,7 @@ mod options;
 mod placing;
 mod replicas;
 mod response;
+mod services;
 mod settings;
 mod tenants;
 #[cfg(test)]

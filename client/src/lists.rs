@@ -3,7 +3,7 @@
 use crate::view::{
     ClusterPolicyView, ClusterView, ContainerVmView, DatastoreView, EndpointView, HostView,
     ImageView, ListView, MigrationView, NetworkView, PodView, ReservationView, RuleView,
-    VolumeView,
+    ServiceView, VolumeView,
 };
 use crate::{Client, ClientError, ListQuery};
 use serde::de::DeserializeOwned;
@@ -17,7 +17,7 @@ pub struct ListOptions {
     /// Filters by condition. Applies to hosts.
     pub condition: Option<String>,
     /// Filters by a part of the name, ignoring case. Applies to clusters, hosts, datastores,
-    /// endpoints, container VMs, pods, volumes and an endpoint's networks.
+    /// endpoints, container VMs, pods, services, secrets, volumes and an endpoint's networks.
     pub search: Option<String>,
     /// Sorts by name in natural order, instead of by id. Applies to the lists that have `search`.
     pub by_name: bool,
@@ -68,6 +68,7 @@ listed! {
     MigrationView => "/v1/migrations",
     ReservationView => "/v1/placements",
     RuleView => "/v1/rules",
+    ServiceView => "/v1/services",
     VolumeView => "/v1/volumes",
 }
 

@@ -30,6 +30,12 @@ class Cell {
     return (await fetch(API + path)).json();
   }
 
+  /** Returns the metrics of all three schedulers, because only the leader exports the fleet's. */
+  async metrics() {
+    const scrape = async (replica) => (await fetch(`http://127.0.0.1:${PORT_BASE + replica}/metrics`)).text();
+    return (await Promise.all([1, 2, 3].map(scrape))).join("");
+  }
+
   async viewerToken() {
     return (await this.berth("ui", "--no-browser", "--role", "viewer")).split("=")[1];
   }

@@ -16,6 +16,7 @@ test("every page loads from its URL and shows the cell's data", async ({ page, c
     "container-vms": ["kafka-1"],
     "container-vms/shop/postgres": ["starting postgres", "the cache is cold", `The scheduler chose ${host}`, "orders", "app=postgres", "of 1 CPU"],
     pods: ["No pods", "berth compose --pod"],
+    services: ["No services"],
     images: ["busybox"],
     networks: ["bridge"],
     rules: ["No rules"],

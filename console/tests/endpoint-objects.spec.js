@@ -1,6 +1,6 @@
-// Tests the pages for images, networks and rules.
+// Tests the pages for images, networks, rules and services.
 import { expect } from "@playwright/test";
-import { card, confirm, eventStream, test } from "./cell.js";
+import { API, card, confirm, eventStream, test } from "./cell.js";
 
 async function deleteRow(page, name) {
   await page.getByRole("button", { name: `Delete ${name}` }).click();
@@ -92,4 +92,51 @@ test("a viewer has no actions, and a tenant has no endpoint chooser", async ({ p
   }
   await open("networks?endpoint=nowhere");
   await expect(page.getByRole("alert")).toContainText("nowhere");
+});
+
+test("a service's rollout is followed live, and the service is rolled back and scaled", async ({ page, cell, open, capture }) => {
+  const send = async (method, path, body) => {
+    const headers = { Authorization: `Bearer ${cell.token("shop")}`, "Content-Type": "application/json" };
+    const response = await fetch(`${API}/v1/services${path}`, { method, headers, body: JSON.stringify(body) });
+    expect(response.ok, await response.text()).toBe(true);
+  };
+  const settings = (release, delay_ms) => ({
+    image: "busybox", command: ["forever"], environment: [`RELEASE=${release}`], replicas: 3, cpu_millis: 100, memory_bytes: 2 ** 27, drain_ms: 0,
+    update: { order: "start-first", monitor_ms: 1, delay_ms }, rollback: { parallelism: 0, monitor_ms: 1 },
+  });
+  const [details, rollout, tasks] = ["Details", "Rollout", "Tasks"].map((name) => card(page, name));
+  await send("POST", "", { name: "storefront", endpoint: "shop", ...settings(1, 0) });
+  await open("services", cell.token("shop"));
+  await page.getByRole("link", { name: "storefront" }).click();
+  await expect(details).toContainText("3 of 3 ready");
+
+  // The delay holds the update after its first replica.
+  await send("PUT", "/storefront", settings(2, 600_000));
+  await expect(rollout).toContainText("The update is running: 1 of 3 replicas up to date.");
+  await expect(rollout.getByRole("progressbar")).toHaveJSProperty("position", 1 / 3);
+  await expect(tasks.getByRole("row", { name: "current ready" })).toHaveCount(1);
+  await expect(tasks.getByRole("row", { name: "outdated ready" })).toHaveCount(2);
+  await capture("service-rollout");
+  const gauges = { desired_replicas: 3, ready_replicas: 3, minimum_replicas: 2, updated_replicas: 1, rollout_running: 1, rollout_paused: 0 };
+  for (const [name, value] of Object.entries(gauges)) {
+    await expect.poll(() => cell.metrics()).toContain(`berth_service_${name}{endpoint="shop",service="storefront"} ${value}\n`);
+  }
+  await send("PUT", "/storefront", settings(2, 0));
+  await expect(rollout).toContainText("The update is complete.");
+  await expect(tasks.getByRole("row", { name: "current ready" })).toHaveCount(3);
+
+  await expect(await confirm(page, "Roll back")).toContainText("storefront returns to 3 replicas");
+  await page.keyboard.press("Escape");
+  await expect(rollout).toContainText("The rollback is complete.");
+  await expect(await confirm(page, "Scale", (form) => form.getByLabel("Replicas").fill("1"))).toContainText("storefront is set to 1 replica.");
+  await page.keyboard.press("Escape");
+  await expect(tasks.getByRole("link")).toHaveCount(1);
+  await tasks.getByRole("link").click();
+  await expect(card(page, "Labels")).toContainText("com.docker.swarm.service.name=storefront");
+
+  await open("services/shop/storefront", await cell.viewerToken());
+  await expect(details).toContainText("1 of 1 ready");
+  await expect(page.getByRole("main").getByRole("button")).toHaveCount(0);
+  await send("DELETE", "/storefront");
+  await expect(page.getByRole("alert")).toContainText("storefront");
 });

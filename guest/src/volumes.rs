@@ -54,7 +54,7 @@ pub fn open_subpath(top: &Path, subpath: &str, is_files_volume: bool) -> Result<
 /// Returns the container's volume mounts, each with the fleet's record of the volume.
 pub fn mounts(spec: &GuestSpec) -> Result<Vec<(VolumeMount, Box<Volume>)>, AgentError> {
     let mounts = spec.volumes.iter().filter_map(|text| match Mount::read(text) {
-        Mount::Own(_) | Mount::Device(_) | Mount::Copy(_) => None,
+        Mount::Own(_) | Mount::Device(_) | Mount::Copy(_) | Mount::Secret(_) => None,
         Mount::Volume(mount) => Some(mount),
     });
     mounts

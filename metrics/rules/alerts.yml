@@ -123,6 +123,34 @@ groups:
         annotations:
           summary: "Container VMs of endpoint {{ $labels.endpoint }} keep exiting."
           runbook: docs/runbook.md#berthcontainervmsrestarting
+      # A stop-first rollout lacks replicas by design, so the next two alerts ignore a rollout that advances.
+      - alert: BerthServiceReplicasMissing
+        expr: |-
+          max by (cell, endpoint, service) (berth_service_desired_replicas - berth_service_ready_replicas) > 0
+          unless on (cell, endpoint, service) delta(berth_service_updated_replicas[5m]) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Service {{ $labels.service }} of endpoint {{ $labels.endpoint }} is missing replicas."
+          runbook: docs/runbook.md#berthservicereplicasmissing
+      - alert: BerthServiceBelowMinimum
+        expr: |-
+          max by (cell, endpoint, service) (
+            berth_service_ready_replicas < clamp_min(berth_service_minimum_replicas, 1) and berth_service_desired_replicas > 0
+          )
+          unless on (cell, endpoint, service) delta(berth_service_updated_replicas[5m]) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Service {{ $labels.service }} of endpoint {{ $labels.endpoint }} has too few ready replicas."
+          runbook: docs/runbook.md#berthservicebelowminimum
+      - alert: BerthServiceRolloutPaused
+        expr: max by (cell, endpoint, service) (berth_service_rollout_paused) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The rollout of service {{ $labels.service }} of endpoint {{ $labels.endpoint }} is paused."
+          runbook: docs/runbook.md#berthservicerolloutpaused
       - alert: BerthRuleViolated
         expr: max by (cell, endpoint) (berth_endpoint_violated_rules) > 0
         for: 10m

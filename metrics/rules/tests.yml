@@ -244,6 +244,78 @@ tests:
             exp_annotations:
               summary: Container VMs of endpoint red keep exiting.
               runbook: docs/runbook.md#berthcontainervmsrestarting
+  - name: BerthServiceReplicasMissing
+    interval: 1m
+    input_series:
+      - {series: 'berth_service_desired_replicas{cell="c",endpoint="red",service="web"}', values: '3x30'}
+      - {series: 'berth_service_ready_replicas{cell="c",endpoint="red",service="web"}', values: '3x4 2x25'}
+      - {series: 'berth_service_desired_replicas{cell="c",endpoint="red",service="recovered"}', values: '3x30'}
+      - {series: 'berth_service_ready_replicas{cell="c",endpoint="red",service="recovered"}', values: '2x12 3x17'}
+      - {series: 'berth_service_desired_replicas{cell="c",endpoint="red",service="advancing"}', values: '50x30'}
+      - {series: 'berth_service_ready_replicas{cell="c",endpoint="red",service="advancing"}', values: '49x30'}
+      - {series: 'berth_service_updated_replicas{cell="c",endpoint="red",service="advancing"}', values: '0+1x30'}
+      - {series: 'berth_service_desired_replicas{cell="c",endpoint="red",service="stalled"}', values: '50x30'}
+      - {series: 'berth_service_ready_replicas{cell="c",endpoint="red",service="stalled"}', values: '49x30'}
+      - {series: 'berth_service_updated_replicas{cell="c",endpoint="red",service="stalled"}', values: '0+1x3 3x26'}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: BerthServiceReplicasMissing}
+      - eval_time: 20m
+        alertname: BerthServiceReplicasMissing
+        exp_alerts:
+          - exp_labels: {cell: 'c', endpoint: 'red', service: 'web', severity: 'warning'}
+            exp_annotations:
+              summary: Service web of endpoint red is missing replicas.
+              runbook: docs/runbook.md#berthservicereplicasmissing
+          - exp_labels: {cell: 'c', endpoint: 'red', service: 'stalled', severity: 'warning'}
+            exp_annotations:
+              summary: Service stalled of endpoint red is missing replicas.
+              runbook: docs/runbook.md#berthservicereplicasmissing
+  - name: BerthServiceBelowMinimum
+    interval: 1m
+    input_series:
+      - {series: 'berth_service_desired_replicas{cell="c",endpoint="red",service="web"}', values: '3x30'}
+      - {series: 'berth_service_ready_replicas{cell="c",endpoint="red",service="web"}', values: '3x4 1x25'}
+      - {series: 'berth_service_minimum_replicas{cell="c",endpoint="red",service="web"}', values: '2x30'}
+      - {series: 'berth_service_desired_replicas{cell="c",endpoint="red",service="single"}', values: '1x30'}
+      - {series: 'berth_service_ready_replicas{cell="c",endpoint="red",service="single"}', values: '1x4 0x25'}
+      - {series: 'berth_service_minimum_replicas{cell="c",endpoint="red",service="single"}', values: '0x30'}
+      - {series: 'berth_service_desired_replicas{cell="c",endpoint="red",service="at-minimum"}', values: '3x30'}
+      - {series: 'berth_service_ready_replicas{cell="c",endpoint="red",service="at-minimum"}', values: '2x30'}
+      - {series: 'berth_service_minimum_replicas{cell="c",endpoint="red",service="at-minimum"}', values: '2x30'}
+      - {series: 'berth_service_desired_replicas{cell="c",endpoint="red",service="scaled-to-zero"}', values: '0x30'}
+      - {series: 'berth_service_ready_replicas{cell="c",endpoint="red",service="scaled-to-zero"}', values: '0x30'}
+      - {series: 'berth_service_minimum_replicas{cell="c",endpoint="red",service="scaled-to-zero"}', values: '0x30'}
+      - {series: 'berth_service_desired_replicas{cell="c",endpoint="red",service="advancing"}', values: '50x30'}
+      - {series: 'berth_service_ready_replicas{cell="c",endpoint="red",service="advancing"}', values: '45x30'}
+      - {series: 'berth_service_minimum_replicas{cell="c",endpoint="red",service="advancing"}', values: '49x30'}
+      - {series: 'berth_service_updated_replicas{cell="c",endpoint="red",service="advancing"}', values: '0+1x30'}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: BerthServiceBelowMinimum}
+      - eval_time: 20m
+        alertname: BerthServiceBelowMinimum
+        exp_alerts:
+          - exp_labels: {cell: 'c', endpoint: 'red', service: 'web', severity: 'critical'}
+            exp_annotations:
+              summary: Service web of endpoint red has too few ready replicas.
+              runbook: docs/runbook.md#berthservicebelowminimum
+          - exp_labels: {cell: 'c', endpoint: 'red', service: 'single', severity: 'critical'}
+            exp_annotations:
+              summary: Service single of endpoint red has too few ready replicas.
+              runbook: docs/runbook.md#berthservicebelowminimum
+  - name: BerthServiceRolloutPaused
+    interval: 1m
+    input_series:
+      - {series: 'berth_service_rollout_paused{cell="c",endpoint="red",service="web"}', values: '0x4 1x25'}
+      - {series: 'berth_service_rollout_paused{cell="c",endpoint="red",service="resumed"}', values: '1x3 0x26'}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: BerthServiceRolloutPaused}
+      - eval_time: 20m
+        alertname: BerthServiceRolloutPaused
+        exp_alerts:
+          - exp_labels: {cell: 'c', endpoint: 'red', service: 'web', severity: 'warning'}
+            exp_annotations:
+              summary: The rollout of service web of endpoint red is paused.
+              runbook: docs/runbook.md#berthservicerolloutpaused
   - name: BerthRuleViolated
     interval: 1m
     input_series:

@@ -1,4 +1,4 @@
-//! Metrics of clusters, datastores, hosts and endpoints. Only the leader exports them.
+//! Metrics of clusters, datastores, hosts, endpoints and services. Only the leader exports them.
 //!
 //! They are registered in a new registry for each scrape, so the series of a removed object cannot
 //! linger. None has a label for a container VM.
@@ -52,6 +52,12 @@ pub struct FleetMetrics {
     pub endpoint_unplaced: Gauges,
     pub endpoint_down: Gauges,
     pub endpoint_violated_rules: Gauges,
+    pub service_desired: Gauges,
+    pub service_ready: Gauges,
+    pub service_minimum: Gauges,
+    pub service_updated: Gauges,
+    pub service_rollout_running: Gauges,
+    pub service_rollout_paused: Gauges,
 }
 
 impl FleetMetrics {
@@ -236,6 +242,37 @@ impl FleetMetrics {
                 &["endpoint"],
                 "Required rules of the endpoint that are violated. Rules of the whole cell have \
                  the endpoint `system`.",
+            )?,
+            service_desired: gauges(
+                "berth_service_desired_replicas",
+                &["endpoint", "service"],
+                "Replicas that the spec of the service requires.",
+            )?,
+            service_ready: gauges(
+                "berth_service_ready_replicas",
+                &["endpoint", "service"],
+                "Replicas of the service that are running and healthy on a responsive host.",
+            )?,
+            service_minimum: gauges(
+                "berth_service_minimum_replicas",
+                &["endpoint", "service"],
+                "Ready replicas of the service that cold migrations and preemption must leave.",
+            )?,
+            service_updated: gauges(
+                "berth_service_updated_replicas",
+                &["endpoint", "service"],
+                "Ready replicas of the service that have its current template. Absent unless a \
+                 rollout is running.",
+            )?,
+            service_rollout_running: gauges(
+                "berth_service_rollout_running",
+                &["endpoint", "service"],
+                "1 if an update or a rollback of the service is running, otherwise 0.",
+            )?,
+            service_rollout_paused: gauges(
+                "berth_service_rollout_paused",
+                &["endpoint", "service"],
+                "1 if an update or a rollback of the service is paused, otherwise 0.",
             )?,
         })
     }

@@ -132,6 +132,14 @@ pub enum Change {
     },
     /// The extension of a record changed.
     SettingsChanged,
+    /// A service or an endpoint's swarm mode changed.
+    ServiceChanged,
+    /// Steps of a service were applied. `refused` is the first rejection of a step.
+    ServiceAdvanced {
+        refused: Option<Box<Rejection>>,
+    },
+    /// A secret or config was created, changed or removed.
+    SecretChanged,
 }
 
 /// The result of applying one command.

@@ -6,8 +6,9 @@
 use crate::cell_balancing::CellBalancing;
 use crate::container::disk_limits::DiskLimits;
 use crate::feature_level::FeatureLevel;
-use crate::ids::{ClusterId, ContainerId, EndpointId, NetworkId, RuleId};
+use crate::ids::{ClusterId, ContainerId, EndpointId, NetworkId, RuleId, ServiceId};
 use crate::rolling::RollingMaintenance;
+use crate::service::Task;
 use crate::units::{Bytes, MilliCpus};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -25,6 +26,7 @@ pub enum Record {
     VolumeStore(EndpointId, String),
     /// A volume schedule, by endpoint and name.
     VolumeSchedule(EndpointId, String),
+    Service(ServiceId),
 }
 
 /// Defines [`Setting`] and [`SettingKind`] from rows of the form `Variant: LEVEL for [records];`.
@@ -87,6 +89,8 @@ settings! {
     /// The highest disk limits of the endpoint's new container VMs.
     DiskLimits(DiskLimits): HOST_GROUPS for [Record::Endpoint(_)];
     CellBalancing(CellBalancing): HOST_GROUPS for [Record::Cluster(_)];
+    /// The container VM is a task of a service. Only the steps of that service change it.
+    Task(Task): SERVICES for [Record::ContainerVm(_)];
 }
 
 impl Setting {
@@ -175,6 +179,10 @@ impl Extension {
 
     pub fn disk_limits(&self) -> DiskLimits {
         value!(self, DiskLimits).copied().unwrap_or_default()
+    }
+
+    pub fn task(&self) -> Option<&Task> {
+        value!(self, Task)
     }
 
     pub fn rolling_maintenance(&self) -> Option<&RollingMaintenance> {

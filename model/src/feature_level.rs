@@ -104,9 +104,11 @@ impl FeatureLevel {
     /// From this level, directories of pushed files can have [their own disks](crate::file_disk),
     /// and a volume can be a name for a bind mount.
     pub const FILE_DISKS: FeatureLevel = FeatureLevel(13);
+    /// Adds services, secrets and configs. Raft snapshots use format version 9.
+    pub const SERVICES: FeatureLevel = FeatureLevel(14);
     /// The highest level that this build supports. It rises with each change that adds or alters a
     /// command, so a release may raise it by more than one.
-    pub const NEWEST: FeatureLevel = FeatureLevel(13);
+    pub const NEWEST: FeatureLevel = FeatureLevel(14);
 }
 
 impl Default for FeatureLevel {

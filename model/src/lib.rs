@@ -40,6 +40,8 @@ pub mod rejection;
 pub mod report;
 pub mod revision;
 pub mod rolling;
+pub mod secret;
+pub mod service;
 pub mod session;
 pub mod shared_volume;
 pub mod stream;
@@ -70,7 +72,7 @@ pub use feature_level::FeatureLevel;
 pub use ids::{
     BlobDigest, CellId, ClusterId, ContainerId, DatastoreId, EndpointId, Epoch, ExecId, GangId,
     Generation, HostId, IdempotencyKey, ImageId, LayerId, NetworkId, RequestId, ReservationId,
-    RuleId, TokenId, VolumeId,
+    RuleId, SecretId, ServiceId, TokenId, VolumeId,
 };
 pub use image::Image;
 pub use meta::Meta;

@@ -203,6 +203,11 @@ pub enum MigrationBlocker {
     ClusterNotAllowed { cluster: String },
     #[error("{why}")]
     DiskCannotMove { why: String },
+    #[error(
+        "stopping it would leave service {service} below its minimum of {minimum} ready replicas; \
+         wait for the other replicas, add replicas, or lower berth.min-ready"
+    )]
+    MinimumReady { service: String, minimum: u32, replicas: u32 },
 }
 
 impl MigrationBlocker {
@@ -217,6 +222,7 @@ impl MigrationBlocker {
             | MigrationBlocker::VolumeBusy { .. }
             | MigrationBlocker::Clearing { .. }
             | MigrationBlocker::Limit { .. } => true,
+            MigrationBlocker::MinimumReady { minimum, replicas, .. } => *minimum < *replicas,
             MigrationBlocker::SourceSilent
             | MigrationBlocker::Pinned
             | MigrationBlocker::OtherCpuModel { .. }

@@ -16,6 +16,7 @@ mod name_servers;
 mod subnet;
 
 pub use address_ranges::{AddressRanges, AddressRangesUpdate};
+pub(crate) use directory::apply_changes;
 pub use directory::{
     Directory, DirectoryUpdate, HostAddresses, Neighbour, PortTarget, SwitchAddress,
 };

@@ -140,6 +140,13 @@ pub enum Rejection {
     /// A step does not suit the state of a rolling maintenance. The text has the reason and the remedy.
     #[error("{0}")]
     RollingConflict(String),
+    #[error("service {0} not found")]
+    NoSuchService(String),
+    #[error("{kind} {name} not found")]
+    NoSuchSecret { kind: NameKind, name: String },
+    /// A request or step does not suit the state of a service. The text has the reason.
+    #[error("{0}")]
+    ServiceConflict(String),
 }
 
 /// The resource that a quota limits.
@@ -208,6 +215,9 @@ pub enum NameKind {
     Snapshot,
     Schedule,
     Network,
+    Service,
+    Secret,
+    Config,
 }
 
 impl std::fmt::Display for NameKind {
@@ -224,6 +234,9 @@ impl std::fmt::Display for NameKind {
             NameKind::Snapshot => "snapshot",
             NameKind::Schedule => "schedule",
             NameKind::Network => "network",
+            NameKind::Service => "service",
+            NameKind::Secret => "secret",
+            NameKind::Config => "config",
         })
     }
 }

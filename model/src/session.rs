@@ -14,6 +14,8 @@ use crate::ids::{CellId, ContainerId, Generation};
 use crate::network::{AddressRangesUpdate, DirectoryUpdate};
 use crate::report::Report;
 use crate::revision::Incarnation;
+use crate::secret::SecretsUpdate;
+use crate::service::ServiceDirectoryUpdate;
 use crate::units::Resources;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -91,6 +93,12 @@ pub enum FromScheduler {
     /// The IPv4 addresses of all hosts. Sent before the directory that needs them, and only to hosts
     /// with [`crate::network::ADDRESS_RANGES_LABEL`].
     HostRanges(Box<AddressRangesUpdate>),
+    /// The services that the host's switch balances. Sent before the assignment, and only to hosts
+    /// with [`crate::service::SERVICES_LABEL`].
+    Services(Box<ServiceDirectoryUpdate>),
+    /// The secrets and configs that the host's container VMs mount. Sent before the assignment that
+    /// needs them, and only to hosts with [`crate::secret::SECRET_FILES_LABEL`].
+    Secrets(Box<SecretsUpdate>),
 }
 
 /// The addresses of a cell's schedulers and its certificate revocations, as of one log index.

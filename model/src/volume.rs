@@ -20,6 +20,7 @@ use crate::files::FileCopy;
 use crate::ids::{DatastoreId, EndpointId, Epoch, VolumeId};
 use crate::meta::Meta;
 use crate::placement::rule::Selector;
+use crate::secret::SecretMount;
 use crate::shared_volume::StorageLink;
 use crate::units::{Bytes, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -427,6 +428,7 @@ pub enum Mount {
     Volume(VolumeMount),
     Device(Device),
     Copy(FileCopy),
+    Secret(SecretMount),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -466,6 +468,7 @@ impl Mount {
             .map(Mount::Volume)
             .or_else(|_| serde_json::from_str(text).map(Mount::Device))
             .or_else(|_| serde_json::from_str(text).map(Mount::Copy))
+            .or_else(|_| serde_json::from_str(text).map(Mount::Secret))
             .unwrap_or_else(|_| Mount::Own(text.to_owned()))
     }
 
@@ -475,6 +478,7 @@ impl Mount {
             Mount::Volume(mount) => serde_json::to_string(mount),
             Mount::Device(device) => serde_json::to_string(device),
             Mount::Copy(copy) => serde_json::to_string(copy),
+            Mount::Secret(mount) => serde_json::to_string(mount),
         };
         json.expect("mounts serialize to JSON")
     }
@@ -486,6 +490,7 @@ impl Mount {
             Mount::Volume(mount) => &mount.path,
             Mount::Device(device) => &device.path,
             Mount::Copy(copy) => &copy.path,
+            Mount::Secret(mount) => &mount.path,
         }
     }
 
@@ -498,7 +503,7 @@ impl Mount {
     /// Whether the mount is a device or a volume subpath. Both need feature level 4.
     pub fn is_device_or_subpath(&self) -> bool {
         match self {
-            Mount::Own(_) | Mount::Copy(_) => false,
+            Mount::Own(_) | Mount::Copy(_) | Mount::Secret(_) => false,
             Mount::Volume(mount) => !mount.subpath.is_empty(),
             Mount::Device(_) => true,
         }

@@ -26,6 +26,8 @@ use berth_model::network::{
     ADDRESS_RANGES_LABEL, ADDRESSES_LABEL, NETWORKS_LABEL, OWN_PORTS_LABEL, SWITCH_LABEL,
     VXLAN_LABEL,
 };
+use berth_model::secret::SECRET_FILES_LABEL;
+use berth_model::service::SERVICES_LABEL;
 use berth_model::shared_volume::SHARED_VOLUMES_LABEL;
 use berth_model::volume::{BACKUPS_LABEL, KNOWN, VOLUMES_LABEL};
 use berth_model::{Bytes, MilliCpus, Resources};
@@ -145,6 +147,7 @@ impl FactsCollector {
         labels.insert(OFFLINE_COPIES_LABEL.to_owned(), KNOWN.to_owned());
         labels.insert(WATCHERS_LABEL.to_owned(), KNOWN.to_owned());
         labels.insert(FILE_DISKS_LABEL.to_owned(), KNOWN.to_owned());
+        labels.insert(SECRET_FILES_LABEL.to_owned(), KNOWN.to_owned());
         labels.insert(COPIES_DISKS_LABEL.to_owned(), KNOWN.to_owned());
         labels.insert(METRICS_LABEL.to_owned(), self.static_facts.metrics_address.to_string());
         if let Some(GuestCpu { level, vendor }) = self.static_facts.cpu.clone() {
@@ -185,7 +188,7 @@ impl FactsCollector {
         let mut own_ports = self.static_facts.networks.reserved();
         let mut publishing = None;
         if let Some(introduction) = &self.switch {
-            let SwitchInfo { switch, vxlan, own_ports: switch_ports, publish_namespace } =
+            let SwitchInfo { switch, vxlan, own_ports: switch_ports, publish_namespace, .. } =
                 introduction;
             own_ports.extend(switch_ports);
             publishing = publish_namespace.as_deref();
@@ -193,6 +196,9 @@ impl FactsCollector {
                 labels.insert(NETWORKS_LABEL.to_owned(), KNOWN.to_owned());
                 labels.insert(ADDRESS_RANGES_LABEL.to_owned(), KNOWN.to_owned());
                 labels.insert(SWITCH_LABEL.to_owned(), address.to_string());
+                if introduction.has_services {
+                    labels.insert(SERVICES_LABEL.to_owned(), KNOWN.to_owned());
+                }
             }
             if let Some(vxlan) = vxlan {
                 labels.insert(VXLAN_LABEL.to_owned(), vxlan.to_string());

@@ -19,6 +19,7 @@ use berth_model::Attachments;
 use berth_model::network::{
     AddressRanges, AddressRangesUpdate, DirectoryUpdate, Subnet, SwitchAddress,
 };
+use berth_model::service::ServiceDirectoryUpdate;
 use berth_node_base::nic;
 use berth_node_hypervisor::qemu::nic_socket;
 use berth_node_switch::{
@@ -68,6 +69,8 @@ struct NetworksState {
     /// Whether a leader has sent the network directory: the networks, members and published ports
     /// that this host's switch needs.
     has_directory: bool,
+    /// Whether a leader has sent the service directory.
+    has_services: bool,
 }
 
 impl Networks {
@@ -86,6 +89,7 @@ impl Networks {
                 host_ranges: None,
                 inherited_sockets: Some(inherited_sockets),
                 has_directory: false,
+                has_services: false,
             }),
             desired: watch::Sender::new(None),
             status: watch::Sender::new(SwitchStatus::default()),
@@ -177,6 +181,14 @@ impl Networks {
                 locked.state.closed_subnets = locked.closed_subnets.clone();
             }
             locked.state.directory.update(update);
+        });
+    }
+
+    /// Applies a service directory update from the leader.
+    pub fn update_services(&self, update: ServiceDirectoryUpdate) {
+        self.change(|locked| {
+            locked.has_services = true;
+            Arc::make_mut(&mut locked.state.services).update(update);
         });
     }
 
@@ -280,6 +292,9 @@ impl NetworksState {
                 self.state.cables.insert(socket_id, nic_socket_spec.clone());
             }
         }
+        if !self.has_services {
+            self.state.services = Arc::clone(&applied.services);
+        }
         if !self.has_directory {
             self.state.directory = applied.directory.clone();
             // The hosts of other clusters stay blocked while there is no leader.
@@ -350,7 +365,8 @@ mod tests {
     use super::*;
     use crate::test_host::container;
     use berth_model::network::{Directory, HostPort, PortTarget};
-    use berth_model::{NetworkId, Protocol, Subnet};
+    use berth_model::service::{Frontend, ServiceDirectory};
+    use berth_model::{NetworkId, Protocol, ServiceId, Subnet};
     use berth_node_base::testing::DEADLINE;
     use std::net::Ipv4Addr;
 
@@ -384,9 +400,11 @@ mod tests {
         fs::write(run.join(nic_socket::FILE), INHERITED).unwrap();
         let directory = Directory { ports: [port(80)].into(), ..Directory::default() };
         let nic_sockets = [(INHERITED.to_owned(), nic_socket_of(1))].into();
+        let frontends = [(ServiceId::from_bytes([1; 32]), Frontend::default())].into();
         Arc::new(NetworkState {
             cables: nic_sockets,
             directory,
+            services: Arc::new(ServiceDirectory { frontends, backends: [].into() }),
             way_out: true,
             ..NetworkState::default()
         })
@@ -430,6 +448,7 @@ mod tests {
             ports,
             ..DirectoryUpdate::default()
         });
+        networks.update_services(ServiceDirectoryUpdate { whole: true, ..Default::default() });
         networks.plug("new", nic_socket_of(3));
         networks.reserve([7150].into());
         let desired = adopt_and_get_desired(&networks, Arc::new(before)).await;
@@ -438,6 +457,7 @@ mod tests {
         assert_eq!(desired.cables, nic_sockets.into());
         assert_eq!(desired.directory.ports, [(at, target)].into());
         assert_eq!(desired.own_ports, [7150].into());
+        assert!(desired.services.frontends.is_empty());
 
         networks.unplug(&run.path().join("container/1"));
         assert!(!networks.0.desired.borrow().as_ref().unwrap().cables.contains_key(INHERITED));

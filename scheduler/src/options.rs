@@ -4,6 +4,7 @@
 //! options.
 
 use crate::backup::schedule::BackupOptions;
+use crate::secret_keys::KeyFile;
 use berth_model::cluster::ClusterPolicy;
 use berth_model::endpoint::EndpointDefaults;
 use berth_model::monitoring::ListenAddress;
@@ -49,6 +50,8 @@ pub struct Options {
     pub space: SpaceOptions,
     /// Scheduled backups, which the replicas write in turn. `None` disables them.
     pub backup: Option<BackupOptions>,
+    /// The keys that encrypt secrets. Without a key, only configs work.
+    pub key_file: KeyFile,
     /// Clusters and endpoints that the first leader of a new cell creates. The cell's id is taken
     /// from the certificates.
     pub bootstrap: BootstrapOptions,
@@ -137,6 +140,7 @@ impl Options {
             max_hold: None,
             space: SpaceOptions::default(),
             backup: None,
+            key_file: KeyFile::default(),
             bootstrap,
         }
     }

@@ -214,6 +214,8 @@ fn equipment(number: u32) -> Vec<(String, String)> {
         MIRRORS_LABEL,
         MOVES_DISKS_LABEL,
         NETWORKS_LABEL,
+        berth_model::secret::SECRET_FILES_LABEL,
+        berth_model::service::SERVICES_LABEL,
         VOLUMES_LABEL,
     ];
     let features = features.map(|label| (label, KNOWN.to_owned()));

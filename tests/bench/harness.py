@@ -6,11 +6,17 @@ import os
 import statistics
 import subprocess
 import time
+import urllib.error
+import urllib.request
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
+
+from workload import Workload
 
 Argument = str | int | Path
 Figures = dict[tuple[str, str], float]
+OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
 @dataclasses.dataclass
@@ -23,6 +29,7 @@ class Setup:
     seconds: int
     rounds: int
     traces: list[Path]
+    workload: Workload
 
     def bench(self, *arguments: Argument) -> Figures:
         """Runs `berth bench`, and returns its figures by case and name. A failed check raises an error."""
@@ -38,16 +45,26 @@ def run(*command: Argument) -> str:
     return result.stdout
 
 
+def request(url: str, body: object = None) -> Any:
+    """Sends a GET, or a POST if there is a body, and returns the JSON response."""
+    data = None if body is None else json.dumps(body).encode()
+    try:
+        with OPENER.open(urllib.request.Request(url, data, {"Content-Type": "application/json"}), timeout=120) as response:
+            return json.load(response)
+    except urllib.error.HTTPError as error:
+        raise RuntimeError(f"{url} answered {error.code}: {error.read()[:2000].decode(errors='replace')}") from error
+
+
 @contextlib.contextmanager
-def daemon(log: Path, *command: Argument, ready: str = "") -> Iterator[None]:
-    """Runs a program for the duration of the block, which starts once the program has printed `ready`."""
+def daemon(log: Path, *command: Argument, ready: str = "") -> Iterator[int]:
+    """Runs a program for the duration of the block, which starts once it has printed `ready`. Yields its process ID."""
     with log.open("w") as output:
         process = subprocess.Popen(list(map(str, command)), stdin=subprocess.DEVNULL, stdout=output, stderr=output)
     try:
         wait_until(f"`{ready}` in {log.name}", lambda: process.poll() is not None or ready in log.read_text())
         if process.poll() is not None:
             raise RuntimeError(f"{command[0]} exited:\n{log.read_text()[-3000:]}")
-        yield
+        yield process.pid
     finally:
         process.terminate()
         try:
@@ -56,8 +73,8 @@ def daemon(log: Path, *command: Argument, ready: str = "") -> Iterator[None]:
             process.kill()
 
 
-def wait_until(what: str, condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 300
+def wait_until(what: str, condition: Callable[[], object], seconds: int = 300) -> None:
+    deadline = time.monotonic() + seconds
     while not condition():
         if time.monotonic() > deadline:
             raise RuntimeError(f"timed out waiting for {what}")

@@ -23,6 +23,9 @@ from fleet import fleet, placement, restart
 from harness import Figures, Setup, daemon, medians, run
 from migration import migration
 from pages import Blocks, lines, table, text
+from services import services
+from vip import vip
+from workload import REPLICAS_PER_HOST_MAX, Workload
 
 
 def docker(setup: Setup) -> Blocks:
@@ -111,20 +114,22 @@ def packing(setup: Setup) -> Blocks:
                               "Hosts saved / moves: 1 %", "2 %", "5 %", "10 %"], rows)}
 
 
-DOCUMENTED = {part.__name__: part for part in (docker, network, migration, storage, placement, fleet, restart, packing)}
+DOCUMENTED = {part.__name__: part
+              for part in (docker, network, vip, migration, storage, placement, fleet, services, restart, packing)}
 PARTS = DOCUMENTED | {part.__name__: part for part in (disks, decisions)}
 
 
-def describe(berth: Path, rounds: int, seconds: int) -> str:
+def describe(berth: Path, is_given: bool, rounds: int, seconds: int) -> str:
     """Returns the commit, the machine and the versions of the peers."""
     is_clone = (pages.ROOT / ".git").exists()
     commit = run("git", "-C", pages.ROOT, "rev-parse", "--short=8", "HEAD").strip() if is_clone else "unknown"
     model = re.findall(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())[0]
     build = "incremental release" if os.environ.get("CARGO_PROFILE_RELEASE_INCREMENTAL") == "true" else "release"
+    origin = f"Binary {berth}" if is_given else f"Commit {commit}, {build} build"
     programs = {"berth": str(berth), "QEMU": "qemu-system-x86_64", "Docker Engine": "dockerd", "Nomad": "nomad"}
     versions = [name + " " + re.findall(r"\d+\.\d+\.\d+", run(path, "--version"))[0]
                 for name, path in programs.items() if shutil.which(path)]
-    return (f"Commit {commit}, {build} build, {'one round' if rounds == 1 else f'median of {rounds} rounds'}. "
+    return (f"{origin}, {'one round' if rounds == 1 else f'median of {rounds} rounds'}. "
             f"{os.cpu_count()} cores of {model}, guests under {ceiling.ACCELERATOR.upper()}.\n"
             f"{', '.join(versions)}. Each qperf and fio test ran for {seconds} s.\n")
 
@@ -132,12 +137,13 @@ def describe(berth: Path, rounds: int, seconds: int) -> str:
 def measure_part(name: str, options: argparse.Namespace) -> Blocks:
     """Runs a part, and stores its result beside the binary for `--resume`."""
     berth = options.inputs[0]
-    key = hashlib.sha256(berth.read_bytes() + repr((options.seconds, options.rounds, options.trace)).encode())
+    settings = options.seconds, options.rounds, options.trace, Workload(options.hosts, options.replicas)
+    key = hashlib.sha256(berth.read_bytes() + repr(settings).encode())
     stored = berth.parent / "bench" / f"{name}-{key.hexdigest()[:16]}.json"
     if not (options.resume and stored.exists()):
         with tempfile.TemporaryDirectory(dir=options.directory.resolve()) as work:
             _, assets, images, busybox = options.inputs
-            setup = Setup(berth, assets, images, busybox, Path(work), options.seconds, options.rounds, options.trace)
+            setup = Setup(berth, assets, images, busybox, Path(work), *settings)
             result = PARTS[name](setup)
         stored.parent.mkdir(exist_ok=True)
         stored.write_text(json.dumps(result))
@@ -150,8 +156,11 @@ def main() -> None:
     parser.add_argument("parts", nargs="*", metavar="PART", help=f"{', '.join(PARTS)}; default: all but the last two")
     parser.add_argument("--write", action="store_true", help="put the results into the README and docs/performance.md")
     parser.add_argument("--resume", action="store_true", help="keep the results of parts that finished with the same binary")
+    parser.add_argument("--berth", type=Path, metavar="FILE", help="measure this binary instead of a new release build")
     parser.add_argument("--seconds", type=int, default=3, help="duration of each qperf and fio test; default 3")
     parser.add_argument("--rounds", type=int, default=3, help="measurements to take the median of; default 3")
+    parser.add_argument("--hosts", type=int, default=1000, help="simulated hosts of the part services; default 1000")
+    parser.add_argument("--replicas", type=int, default=10_000, help="replicas of the part services; default 10000")
     parser.add_argument("--trace", type=Path, action="append", default=[], help="Azure trace to pack; repeatable")
     parser.add_argument("--directory", type=Path, default=Path("/var/tmp"), help="on the disk to measure; default /var/tmp")
     parser.add_argument("--inputs", type=Path, nargs=4, help=argparse.SUPPRESS)
@@ -160,22 +169,28 @@ def main() -> None:
         parser.error(f"unknown part {min(unknown)}; choose from {', '.join(PARTS)}")
     if min(options.seconds, options.rounds) < 1:
         parser.error("--seconds and --rounds must be at least 1")
-    if missing := [path for path in (*options.trace, options.directory) if not path.exists()]:
+    if options.hosts < 10 or not 1 <= options.replicas <= REPLICAS_PER_HOST_MAX * options.hosts:
+        parser.error(f"--hosts must be at least 10, and --replicas between 1 and {REPLICAS_PER_HOST_MAX} for each host")
+    if missing := [path for path in (*options.trace, options.directory, options.berth) if path and not path.exists()]:
         parser.error(f"{missing[0]} does not exist")
     if options.write and options.parts:
         parser.error("--write needs the results of one whole run; name no part")
+    if options.write and options.berth:
+        parser.error("--write names the measured commit, so it needs its own build; leave out --berth")
     if options.write and run("git", "-C", pages.ROOT, "status", "--porcelain"):
         parser.error("--write names the measured commit; commit your changes first")
     if not options.inputs:
         # xtask first runs this script without --inputs, to validate the arguments before it builds anything.
         print("parts:", *(options.parts or DOCUMENTED))
+        if options.berth:
+            print("berth:", options.berth.resolve())
         return
     for name in [name for name in os.environ if name.startswith(("DOCKER_", "BERTH_"))]:
         del os.environ[name]
     os.environ.update(DOCKER_HOST=endpoints.CELL, BERTH_API=endpoints.API, BERTH_ACCELERATOR=ceiling.ACCELERATOR)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     endpoints.create_lan()
-    blocks = {"run": describe(options.inputs[0], options.rounds, options.seconds)}
+    blocks = {"run": describe(options.inputs[0], bool(options.berth), options.rounds, options.seconds)}
     print(blocks["run"], flush=True)
     for name in options.parts or DOCUMENTED:
         result = measure_part(name, options)

@@ -42,6 +42,7 @@ mod replicas;
 mod restore;
 mod revocation;
 mod rolling_upgrade;
+mod services;
 mod setup;
 mod shared_volumes;
 mod smoke;

@@ -81,6 +81,12 @@ pub enum Bug {
     /// A violated placement rule blocks every VM move, including moves that leave the violation no
     /// worse.
     ViolationBlocksMoves,
+    /// A new task of a service is accepted without checking that its slot is free.
+    SlotUnchecked,
+    /// Cold migrations and preemption ignore a service's minimum of ready replicas.
+    MinimumUnchecked,
+    /// A task of a service that has ended is never replaced.
+    TaskNotReplaced,
 }
 
 impl Bug {

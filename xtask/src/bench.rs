@@ -22,11 +22,15 @@ pub fn run(install: bool, arguments: Vec<OsString>) -> Result<()> {
     let script = workspace.root.join("tests/bench/main.py");
     let mut steps = Steps::new();
     // Check the arguments first. Without `--inputs`, the benchmark script measures nothing and only
-    // prints its help or the selected benchmarks.
+    // prints its help, or the selected benchmarks and the binary of `--berth`.
     let checked = capture(command("python3").arg("-B").arg(&script).args(&arguments))?;
-    let Some(parts) = checked.strip_prefix("parts:") else {
+    let Some(selection) = checked.strip_prefix("parts:") else {
         println!("{checked}");
         return Ok(());
+    };
+    let (parts, given) = match selection.split_once("\nberth: ") {
+        Some((parts, path)) => (parts, Some(PathBuf::from(path.trim_end()))),
+        None => (selection, None),
     };
     ensure!(is_root(), "the benchmarks create network namespaces; run them as root");
     let advice = "Debian's archive must be reachable the first time";
@@ -41,8 +45,9 @@ pub fn run(install: bool, arguments: Vec<OsString>) -> Result<()> {
         }
         Ok(())
     })?;
-    if parts.contains("placement") && find("nomad").is_none() {
-        let advice = "install Nomad or micromamba, or leave out the part `placement`";
+    if (parts.contains("placement") || parts.contains("services")) && find("nomad").is_none() {
+        let advice =
+            "install Nomad or micromamba, or leave out the parts `placement` and `services`";
         let nomad =
             steps.step("nomad", advice, || conda::program(&cache, "nomad", NOMAD, "nomad"))?;
         folders.extend(nomad.parent().map(PathBuf::from));
@@ -51,7 +56,7 @@ pub fn run(install: bool, arguments: Vec<OsString>) -> Result<()> {
     let busybox = ["usr/bin/busybox", "bin/busybox"].map(|file| busybox.join(file));
     let inputs = [
         steps.step("berth", "see Cargo's messages above", || {
-            workspace.build_berth(Profile::Release)
+            given.map_or_else(|| workspace.build_berth(Profile::Release), Ok)
         })?,
         assets::prepare(&mut steps, &workspace, &cache, &apt, false)?,
         steps.step("images", advice, || images::prepare(&cache, &apt, images::ImageSet::All))?,

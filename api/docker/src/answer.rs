@@ -39,7 +39,11 @@ fn answer(status: StatusCode, content_type: Option<&'static str>, body: Body) ->
 }
 
 pub fn json(status: StatusCode, value: &Value) -> Answer {
-    let mut text = value.to_string();
+    json_text(status, value.to_string())
+}
+
+/// Like [`json`], for a body that is serialised already.
+pub fn json_text(status: StatusCode, mut text: String) -> Answer {
     text.push('\n');
     answer(status, Some("application/json"), full_body(text))
 }

@@ -9,13 +9,14 @@ use super::routes::{self, Endpoint, Served};
 use super::upload::Upload;
 use super::{
     Docker, admission, build, containers, disk_use, events, files, images, json_body, networks,
-    system, volumes,
+    secrets, services, system, volumes,
 };
 use berth_api_operations::Context;
 use berth_api_operations::audit::AuditRecord;
 use berth_api_operations::translate::version::ApiVersion;
 use berth_metrics::api::{DOCKER, NO_ROUTE};
 use berth_model::RequestId;
+use berth_model::secret::SecretKind;
 use bytes::Bytes;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{Method, Request, StatusCode};
@@ -217,6 +218,30 @@ async fn dispatch(endpoint: Endpoint, call: Call) -> Result<Answer, DockerError>
         Endpoint::ExecStart => containers::exec::start(call).await,
         Endpoint::ExecResize => containers::exec::resize(&call).await,
         Endpoint::ExecInspect => containers::exec::inspect(&call).await,
+        Endpoint::NodeList => services::swarm::list_nodes(&call).await,
+        Endpoint::NodeInspect => services::swarm::inspect_node(&call).await,
+        Endpoint::SwarmInspect => services::swarm::inspect(&call).await,
+        Endpoint::SwarmInit => services::swarm::init(call).await,
+        Endpoint::SwarmLeave => services::swarm::leave(&call).await,
+        Endpoint::ServiceList => services::list(&call).await,
+        Endpoint::ServiceCreate => services::create(call).await,
+        Endpoint::ServiceInspect => services::inspect(&call).await,
+        Endpoint::ServiceDelete => services::delete(&call).await,
+        Endpoint::ServiceUpdate => services::update(call).await,
+        Endpoint::ServiceLogs => services::logs::of_service(call).await,
+        Endpoint::TaskList => services::tasks::list(&call).await,
+        Endpoint::TaskInspect => services::tasks::inspect(&call).await,
+        Endpoint::TaskLogs => services::logs::of_task(call).await,
+        Endpoint::SecretList => secrets::list(&call, SecretKind::Secret).await,
+        Endpoint::SecretCreate => secrets::create(call, SecretKind::Secret).await,
+        Endpoint::SecretInspect => secrets::inspect(&call, SecretKind::Secret).await,
+        Endpoint::SecretDelete => secrets::delete(&call, SecretKind::Secret).await,
+        Endpoint::SecretUpdate => secrets::update(call, SecretKind::Secret).await,
+        Endpoint::ConfigList => secrets::list(&call, SecretKind::Config).await,
+        Endpoint::ConfigCreate => secrets::create(call, SecretKind::Config).await,
+        Endpoint::ConfigInspect => secrets::inspect(&call, SecretKind::Config).await,
+        Endpoint::ConfigDelete => secrets::delete(&call, SecretKind::Config).await,
+        Endpoint::ConfigUpdate => secrets::update(call, SecretKind::Config).await,
     }
 }
 

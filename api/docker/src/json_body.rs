@@ -9,8 +9,10 @@ use hyper::header::HeaderValue;
 use serde::de::IgnoredAny;
 
 /// Operations whose body must be declared as JSON. Docker Engine makes an exception for a login.
-pub const OPERATIONS: [Endpoint; 9] = [
+pub const OPERATIONS: [Endpoint; 16] = [
     Endpoint::Commit,
+    Endpoint::ConfigCreate,
+    Endpoint::ConfigUpdate,
     Endpoint::ContainerCreate,
     Endpoint::ContainerUpdate,
     Endpoint::ExecCreate,
@@ -18,6 +20,11 @@ pub const OPERATIONS: [Endpoint; 9] = [
     Endpoint::NetworkConnect,
     Endpoint::NetworkCreate,
     Endpoint::NetworkDisconnect,
+    Endpoint::SecretCreate,
+    Endpoint::SecretUpdate,
+    Endpoint::ServiceCreate,
+    Endpoint::ServiceUpdate,
+    Endpoint::SwarmInit,
     Endpoint::VolumeCreate,
 ];
 

@@ -1,7 +1,7 @@
 //! The Docker endpoint: the API that the stock `docker` client and compatible tools use.
 //!
 //! ```text
-//!  server ── a connection ──► call ──► system | images | containers | networks | volumes | events
+//!  server ── a connection ──► call ──► system | images | containers | services | networks | …
 //!                             │                      │           │
 //!                           routes               translate   operations
 //! ```
@@ -33,7 +33,9 @@ mod request_line;
 // Public for the tests and the example `check_api_document`.
 #[doc(hidden)]
 pub mod routes;
+mod secrets;
 mod server;
+mod services;
 mod system;
 mod takeover;
 mod upload;
@@ -93,6 +95,6 @@ pub async fn serve_with(
     let has_tls = options.listener.tls;
     let serving = server::start(options.listener, docker, tls, stop).await?;
     shared.docker.get_or_init(|| Listener { address: serving.address(), tls: has_tls });
-    operations.controllers.start();
+    operations.start_controllers();
     Ok(serving)
 }

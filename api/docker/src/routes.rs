@@ -16,7 +16,7 @@ pub enum Served {
     NotYet(&'static str),
     /// Deliberately unsupported.
     Never(&'static str),
-    /// The route acts on something that berth never has, such as a swarm. The response is the error
+    /// The route acts on something that berth never has. The response is the error
     /// that Docker Engine returns when that thing is absent, because clients call the route during
     /// clean-up and treat that error as success.
     Absent(&'static str),
@@ -96,6 +96,30 @@ pub enum Endpoint {
     FilePush,
     FileDelete,
     PodEngine,
+    NodeList,
+    NodeInspect,
+    SwarmInspect,
+    SwarmInit,
+    SwarmLeave,
+    ServiceList,
+    ServiceCreate,
+    ServiceInspect,
+    ServiceDelete,
+    ServiceUpdate,
+    ServiceLogs,
+    TaskList,
+    TaskInspect,
+    TaskLogs,
+    SecretList,
+    SecretCreate,
+    SecretInspect,
+    SecretDelete,
+    SecretUpdate,
+    ConfigList,
+    ConfigCreate,
+    ConfigInspect,
+    ConfigDelete,
+    ConfigUpdate,
 }
 
 impl Endpoint {
@@ -121,6 +145,19 @@ impl Endpoint {
             | Endpoint::NetworkInspect
             | Endpoint::VolumeList
             | Endpoint::VolumeInspect
+            | Endpoint::NodeList
+            | Endpoint::NodeInspect
+            | Endpoint::SwarmInspect
+            | Endpoint::SecretList
+            | Endpoint::SecretInspect
+            | Endpoint::ConfigList
+            | Endpoint::ConfigInspect
+            | Endpoint::ServiceList
+            | Endpoint::ServiceInspect
+            | Endpoint::ServiceLogs
+            | Endpoint::TaskList
+            | Endpoint::TaskInspect
+            | Endpoint::TaskLogs
             | Endpoint::DiskUse => Access::Viewer,
             Endpoint::ImageLoad
             | Endpoint::ImageCreate
@@ -172,14 +209,32 @@ impl Endpoint {
             | Endpoint::FilePush
             | Endpoint::FileDelete
             | Endpoint::PodEngine
+            | Endpoint::SwarmInit
+            | Endpoint::SwarmLeave
+            | Endpoint::SecretCreate
+            | Endpoint::SecretDelete
+            | Endpoint::SecretUpdate
+            | Endpoint::ConfigCreate
+            | Endpoint::ConfigDelete
+            | Endpoint::ConfigUpdate
+            | Endpoint::ServiceCreate
+            | Endpoint::ServiceDelete
+            | Endpoint::ServiceUpdate
             | Endpoint::ExecResize => Access::Operator,
         }
     }
 }
 
-use Served::{Absent, By, Never};
+use Served::{By, Never};
 
-const SWARM: &str = "swarm mode is not supported: berth places containers itself, see /v1";
+const JOIN: &str = "hosts join the cell and not a swarm; run `berth join` on the new host";
+const SWARM_UPDATE: &str = "a swarm has no settings or join tokens of its own; configure the \
+     schedulers, or see `berth endpoint set` and `berth token`";
+const UNLOCK: &str = "a swarm is never locked: the schedulers keep the key of the secrets outside \
+     their log; leave this step out";
+const NODE_UPDATE: &str =
+    "hosts belong to the cell; drain or label one with `berth host drain` or `berth host label`";
+const NODE_REMOVE: &str = "hosts belong to the cell; remove one with `berth host delete`";
 const PLUGINS: &str =
     "plugins are not supported; berth has its own volumes, networks and log drivers";
 const CLUSTER_VOLUMES: &str = "cluster volumes are not supported; grow a volume with docker volume \
@@ -262,36 +317,36 @@ pub const ROUTES: &[(&str, &str, Served)] = &[
     ("POST", "/plugins/create", Never(PLUGINS)),
     ("POST", "/plugins/{name}/push", Never(PLUGINS)),
     ("POST", "/plugins/{name}/set", Never(PLUGINS)),
-    ("GET", "/nodes", Never(SWARM)),
-    ("GET", "/nodes/{id}", Never(SWARM)),
-    ("DELETE", "/nodes/{id}", Never(SWARM)),
-    ("POST", "/nodes/{id}/update", Never(SWARM)),
-    ("GET", "/swarm", Never(SWARM)),
-    ("POST", "/swarm/init", Never(SWARM)),
-    ("POST", "/swarm/join", Never(SWARM)),
-    ("POST", "/swarm/leave", Absent("This node is not part of a swarm")),
-    ("POST", "/swarm/update", Never(SWARM)),
-    ("GET", "/swarm/unlockkey", Never(SWARM)),
-    ("POST", "/swarm/unlock", Never(SWARM)),
-    ("GET", "/services", Never(SWARM)),
-    ("POST", "/services/create", Never(SWARM)),
-    ("GET", "/services/{id}", Never(SWARM)),
-    ("DELETE", "/services/{id}", Never(SWARM)),
-    ("POST", "/services/{id}/update", Never(SWARM)),
-    ("GET", "/services/{id}/logs", Never(SWARM)),
-    ("GET", "/tasks", Never(SWARM)),
-    ("GET", "/tasks/{id}", Never(SWARM)),
-    ("GET", "/tasks/{id}/logs", Never(SWARM)),
-    ("GET", "/secrets", Never(SWARM)),
-    ("POST", "/secrets/create", Never(SWARM)),
-    ("GET", "/secrets/{id}", Never(SWARM)),
-    ("DELETE", "/secrets/{id}", Never(SWARM)),
-    ("POST", "/secrets/{id}/update", Never(SWARM)),
-    ("GET", "/configs", Never(SWARM)),
-    ("POST", "/configs/create", Never(SWARM)),
-    ("GET", "/configs/{id}", Never(SWARM)),
-    ("DELETE", "/configs/{id}", Never(SWARM)),
-    ("POST", "/configs/{id}/update", Never(SWARM)),
+    ("GET", "/nodes", By(Endpoint::NodeList)),
+    ("GET", "/nodes/{id}", By(Endpoint::NodeInspect)),
+    ("DELETE", "/nodes/{id}", Never(NODE_REMOVE)),
+    ("POST", "/nodes/{id}/update", Never(NODE_UPDATE)),
+    ("GET", "/swarm", By(Endpoint::SwarmInspect)),
+    ("POST", "/swarm/init", By(Endpoint::SwarmInit)),
+    ("POST", "/swarm/join", Never(JOIN)),
+    ("POST", "/swarm/leave", By(Endpoint::SwarmLeave)),
+    ("POST", "/swarm/update", Never(SWARM_UPDATE)),
+    ("GET", "/swarm/unlockkey", Never(UNLOCK)),
+    ("POST", "/swarm/unlock", Never(UNLOCK)),
+    ("GET", "/services", By(Endpoint::ServiceList)),
+    ("POST", "/services/create", By(Endpoint::ServiceCreate)),
+    ("GET", "/services/{id}", By(Endpoint::ServiceInspect)),
+    ("DELETE", "/services/{id}", By(Endpoint::ServiceDelete)),
+    ("POST", "/services/{id}/update", By(Endpoint::ServiceUpdate)),
+    ("GET", "/services/{id}/logs", By(Endpoint::ServiceLogs)),
+    ("GET", "/tasks", By(Endpoint::TaskList)),
+    ("GET", "/tasks/{id}", By(Endpoint::TaskInspect)),
+    ("GET", "/tasks/{id}/logs", By(Endpoint::TaskLogs)),
+    ("GET", "/secrets", By(Endpoint::SecretList)),
+    ("POST", "/secrets/create", By(Endpoint::SecretCreate)),
+    ("GET", "/secrets/{id}", By(Endpoint::SecretInspect)),
+    ("DELETE", "/secrets/{id}", By(Endpoint::SecretDelete)),
+    ("POST", "/secrets/{id}/update", By(Endpoint::SecretUpdate)),
+    ("GET", "/configs", By(Endpoint::ConfigList)),
+    ("POST", "/configs/create", By(Endpoint::ConfigCreate)),
+    ("GET", "/configs/{id}", By(Endpoint::ConfigInspect)),
+    ("DELETE", "/configs/{id}", By(Endpoint::ConfigDelete)),
+    ("POST", "/configs/{id}/update", By(Endpoint::ConfigUpdate)),
     ("GET", "/distribution/{name}/json", By(Endpoint::Distribution)),
     ("POST", "/session", By(Endpoint::BuildSession)),
     ("POST", "/grpc", By(Endpoint::BuildGrpc)),

@@ -8,7 +8,7 @@ use berth_api_operations::translate::container::DRIVER;
 use berth_api_operations::translate::version::{
     API_VERSION, API_VERSION_MIN, ApiVersion, ENGINE_VERSION,
 };
-use berth_api_operations::translate::{time, volume};
+use berth_api_operations::translate::{network, time, volume};
 use berth_api_operations::{View, clock};
 use berth_model::rejection::QuotaKind;
 use berth_model::{ClusterId, Endpoint, Host, HostFacts, HostState, VmState};
@@ -31,7 +31,11 @@ pub(super) fn ping(call: &Call) -> Answer {
     let headers = answer.headers_mut();
     // `Builder-Version: 2` makes Docker clients use BuildKit for builds.
     headers.insert(HeaderName::from_static("builder-version"), HeaderValue::from_static("2"));
-    headers.insert(HeaderName::from_static("swarm"), HeaderValue::from_static("inactive"));
+    // A ping needs no leader, so it reads this replica's own state.
+    let fleet = call.newest();
+    let swarm = fleet.endpoint_named(&call.endpoint).and_then(|endpoint| fleet.swarm(endpoint.id));
+    let swarm = if swarm.is_some() { "active/manager" } else { "inactive" };
+    headers.insert(HeaderName::from_static("swarm"), HeaderValue::from_static(swarm));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache, no-store, must-revalidate"));
     headers.insert(PRAGMA, HeaderValue::from_static("no-cache"));
     answer
@@ -165,10 +169,12 @@ pub(super) async fn info(call: &Call) -> Result<Answer, DockerError> {
         ..SystemInfo::default()
     };
     let mut value = json!(info);
-    value["Swarm"] = json!({"LocalNodeState": "inactive", "ControlAvailable": false});
+    value["Swarm"] = super::services::swarm::info(call, &view);
+    let overlay = view.is_swarm().then_some(network::OVERLAY);
+    let drivers: Vec<&str> = ["bridge", "none"].into_iter().chain(overlay).collect();
     value["Plugins"] = json!({
         "Volume": [volume::DRIVER],
-        "Network": ["bridge", "none"],
+        "Network": drivers,
         "Log": ["json-file", "local", "none", "syslog"],
     });
     value["Runtimes"] = json!({"vm": {"path": "qemu"}, "runc": {"path": "qemu"}});

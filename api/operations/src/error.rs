@@ -252,7 +252,9 @@ impl OperationError {
             | Rejection::Immovable { .. }
             | Rejection::Migrating { .. }
             | Rejection::RollingConflict(_)
+            | Rejection::ServiceConflict(_)
             | Rejection::KeyReused => Self::conflict(text),
+            Rejection::NoSuchService(_) | Rejection::NoSuchSecret { .. } => Self::not_found(text),
             Rejection::SubnetTaken { .. } => Self::forbidden(text),
             Rejection::PortTaken { .. } => Self::internal(text),
             Rejection::NotBootstrapped | Rejection::DeadlinePassed | Rejection::RollCall { .. } => {

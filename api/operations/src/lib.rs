@@ -7,7 +7,7 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | [`containers`], [`images`], [`volumes`], [`volume_removal`], [`networks`], [`prune`], [`builder`] | the operations |
+//! | [`containers`], [`images`], [`volumes`], [`volume_removal`], [`networks`], [`services`], [`secrets`], [`prune`], [`builder`] | the operations |
 //! | [`translate`] | Docker's notation for settings, which a container stores for `docker inspect` |
 //! | [`audit`] | the audit log |
 //! | [`controllers`] | the leader's background loops |
@@ -37,6 +37,8 @@ pub mod outcome;
 pub mod pods;
 pub mod prune;
 pub mod relocation;
+pub mod secrets;
+pub mod services;
 mod shared;
 pub mod streams;
 pub mod translate;

@@ -25,7 +25,7 @@ pub struct Pruned<T> {
     pub reclaimed: Bytes,
 }
 
-/// Removes containers that are not running, and returns their IDs.
+/// Removes containers that are not running, and returns their IDs. Tasks are left to their services.
 pub async fn containers(
     context: &Context,
     filters: &Filters,
@@ -34,7 +34,7 @@ pub async fn containers(
     let view = context.view().await?;
     let vms: Vec<&ContainerVm> = view
         .containers()
-        .filter(|vm| is_down(vm))
+        .filter(|vm| is_down(vm) && vm.task().is_none())
         .filter(|vm| until.is_none_or(|until| vm.meta.created_at.0 * 1_000_000 < until))
         .filter(|vm| filters.pass_labels(&vm.spec.labels))
         .collect();
@@ -72,14 +72,14 @@ fn is_down(vm: &ContainerVm) -> bool {
     }
 }
 
-/// Removes networks without containers, and returns their names.
+/// Removes networks without containers or services, and returns their names.
 pub async fn networks(context: &Context, filters: &Filters) -> Result<Vec<String>, OperationError> {
     let until = filters.until(clock::now())?;
     let view = context.view().await?;
     let is_prunable = |network: &&Network| {
         !network.is_default()
             && network.outer.is_none()
-            && view.fleet.network_users(network.id).next().is_none()
+            && !crate::networks::is_used(&view.fleet, network.id)
             && until.is_none_or(|until| network.meta.created_at.0 * 1_000_000 < until)
             && filters.pass_labels(&network.meta.labels)
     };
@@ -117,7 +117,7 @@ async fn publish_network_prune(context: &Context, view: &View) {
         .await;
 }
 
-/// Removes images without containers, and returns the entries of [`plan`] for each.
+/// Removes images without containers or services, and returns the entries of [`plan`] for each.
 pub async fn images(
     context: &Context,
     filters: &Filters,
@@ -142,7 +142,8 @@ pub async fn images(
         let image = view.fleet.image(view.endpoint, id).filter(|image| !image.removed);
         let Some(image) = image.filter(is_prunable) else { continue };
         let is_builder = builder_image(&view).is_some_and(|(_, builder)| builder == id);
-        if is_builder || view.containers().any(|vm| vm.spec.image == id) {
+        let has_service = view.fleet.service_using_image(view.endpoint, id).is_some();
+        if is_builder || has_service || view.containers().any(|vm| vm.spec.image == id) {
             continue;
         }
         let name = id.to_string();

@@ -98,7 +98,7 @@ impl ImagePrefetcher<'_> {
 
     /// Relocates the container VM to another cluster if that is necessary or gives a better
     /// placement. Returns the Raft log index of the relocation command, if any.
-    async fn relocate(&self, id: ContainerId, was_refused: bool) -> Option<u64> {
+    pub(crate) async fn relocate(&self, id: ContainerId, was_refused: bool) -> Option<u64> {
         let fleet = self.newest();
         let vm = fleet.container(id)?;
         let relocation = relocation::for_start(&fleet, vm, was_refused)?;

@@ -1,5 +1,5 @@
-//! Resolves the names in requests. Containers and networks are found by id, name or id prefix, and
-//! images by reference or id.
+//! Resolves the names in requests. Containers, networks and services are found by id, name or id
+//! prefix, and images by reference or id.
 
 use crate::OperationError;
 use crate::streams::StreamError;
@@ -10,7 +10,8 @@ use std::sync::Arc;
 
 use crate::translate::image::reference::{self, Reference};
 use crate::translate::network::{self, Listed};
-use berth_model::{ContainerVm, Host, Image, VmState};
+use berth_model::service::Service;
+use berth_model::{ContainerVm, Host, Image, Rejection, VmState};
 use berth_scheduler_core::fleet::Prefixed;
 
 /// A snapshot of the fleet, and the endpoint that a request is for.
@@ -139,23 +140,39 @@ impl View {
 
     pub fn networks(&self) -> Vec<Listed<'_>> {
         let stored = self.fleet.networks_of(self.endpoint);
-        network::all(self.endpoint, stored, self.fleet.knows_networks())
+        let mut all = network::all(self.endpoint, stored, self.fleet.knows_networks());
+        if self.is_swarm() {
+            // `docker stack deploy` accepts an existing network only if it has this scope.
+            for container_network in all.iter_mut().filter(|it| it.driver == network::EXTERNAL) {
+                container_network.scope = network::SWARM_SCOPE;
+            }
+        }
+        all
     }
 
     pub fn network(&self, name_or_id: &str) -> Result<Listed<'_>, OperationError> {
-        let all = self.networks();
-        let named = all.iter().find(|network| network.id.to_string() == name_or_id);
-        if let Some(found) = named.or_else(|| all.iter().find(|network| network.name == name_or_id))
-        {
-            return Ok(*found);
+        Ok(network::find(&self.networks(), name_or_id)?)
+    }
+
+    /// Whether the endpoint is in swarm mode.
+    pub fn is_swarm(&self) -> bool {
+        self.fleet.swarm(self.endpoint).is_some()
+    }
+
+    /// Resolves a service by full ID, then by name, then by ID prefix.
+    pub fn service(&self, name: &str) -> Result<&Service, OperationError> {
+        let by_id = name.parse().ok().and_then(|id| self.fleet.service(id));
+        let by_id = by_id.filter(|service| service.meta.endpoint == self.endpoint);
+        if let Some(service) = by_id.or_else(|| self.fleet.service_named(self.endpoint, name)) {
+            return Ok(service);
         }
-        let starts =
-            |it: &&Listed<'_>| !name_or_id.is_empty() && it.id.to_string().starts_with(name_or_id);
-        match all.iter().filter(starts).collect::<Vec<_>>()[..] {
-            [found] => Ok(*found),
-            [] => Err(OperationError::no_such_network(name_or_id)),
-            [..] => Err(OperationError::bad(format!(
-                "network {name_or_id} is ambiguous: several ids start with it"
+        let own = self.fleet.services_of(self.endpoint);
+        let mut found = own.filter(|it| !name.is_empty() && it.id.to_string().starts_with(name));
+        match (found.next(), found.next()) {
+            (Some(service), None) => Ok(service),
+            (None, _) => Err(Rejection::NoSuchService(name.to_owned()).into()),
+            (Some(_), Some(_)) => Err(OperationError::bad(format!(
+                "service {name} is ambiguous: several ids start with it"
             ))),
         }
     }

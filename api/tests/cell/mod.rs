@@ -20,6 +20,7 @@ use berth_metrics::api::ApiMetrics;
 use berth_model::cluster::ClusterPolicy;
 use berth_model::endpoint::EndpointDefaults;
 use berth_model::{Bytes, CellId, HostFacts, HostState};
+use berth_scheduler::secret_keys::KeyFile;
 use berth_scheduler::{BootstrapOptions, Fleet, Options, Scheduler, SpaceOptions};
 use berth_wire::pki::Authority;
 use berth_wire::tls::{Identity, Role, Tls};
@@ -112,6 +113,8 @@ impl Cell {
         let nodes_listen = "127.0.0.1:0".parse().unwrap();
         let mut options = Options::new(raft_options, nodes_listen, bootstrap);
         options.space = space;
+        options.key_file = KeyFile::at(directory.path().join("secret-keys"));
+        options.key_file.create_if_missing().unwrap();
         let registry = Registry::new();
         let scheduler = berth_scheduler::start(options, tls.clone(), &registry).await.unwrap();
         let metrics = ApiMetrics::register(&registry).unwrap();
@@ -180,6 +183,10 @@ impl Cell {
     /// Directory of the scheduler's Raft log and snapshots.
     pub fn replica_directory(&self) -> PathBuf {
         self.directory.path().join("raft")
+    }
+
+    pub fn key_file(&self) -> PathBuf {
+        self.directory.path().join("secret-keys")
     }
 
     pub fn audit_directory(&self) -> PathBuf {

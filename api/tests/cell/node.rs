@@ -68,6 +68,8 @@ pub struct FakeState {
     pub jobs: volumes::Jobs,
     /// The network directory that a real node would pass to its switch.
     pub directory: watch::Sender<Directory>,
+    /// The secrets and configs that the leader has sent.
+    pub secrets: watch::Sender<berth_model::secret::Deliveries>,
     /// The highest stream protocol version that the node offers.
     pub protocol: AtomicU16,
     /// If set, external DHCP servers grant no leases.
@@ -102,6 +104,7 @@ impl Node {
             deleted: Mutex::default(),
             jobs: volumes::Jobs::default(),
             directory: watch::Sender::default(),
+            secrets: watch::Sender::default(),
             protocol: AtomicU16::new(stream::PROTOCOL_MAX),
             no_leases: AtomicBool::new(false),
             moves_to: Mutex::default(),
@@ -160,6 +163,7 @@ pub fn facts(number: usize, size: Size) -> HostFacts {
         labels: BTreeMap::from([
             ("number".to_owned(), number.to_string()),
             (VOLUMES_LABEL.to_owned(), KNOWN.to_owned()),
+            (berth_model::secret::SECRET_FILES_LABEL.to_owned(), KNOWN.to_owned()),
             (berth_model::files::FILES_LABEL.to_owned(), KNOWN.to_owned()),
             (berth_model::container::disk_limits::DISK_LIMITS_LABEL.to_owned(), KNOWN.to_owned()),
             (berth_model::container::device::DEVICES_LABEL.to_owned(), KNOWN.to_owned()),
@@ -216,6 +220,9 @@ async fn session(
                 }
                 Ok(Some(FromScheduler::Directory(update))) => {
                     fake.directory.send_modify(|directory| directory.update(*update));
+                }
+                Ok(Some(FromScheduler::Secrets(update))) => {
+                    fake.secrets.send_modify(|held| (*update).apply(held));
                 }
                 Ok(Some(_)) => {}
                 Ok(None) | Err(_) => return,

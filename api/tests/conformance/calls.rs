@@ -2,6 +2,7 @@
 //! example `check_api_document` both send these calls, and each checks the responses in its own
 //! way.
 
+use berth_model::FeatureLevel;
 use berth_model::volume::{DEFAULT_STORE, StorePlace};
 use serde_json::{Value, json};
 
@@ -16,9 +17,15 @@ const BAD_FILTER: &str = "filters=%7B%22frob%22%3A%5B%22x%22%5D%7D";
 const CLI_CREATE_BODY: &str =
     include_str!("../../../tests/fixtures/create-requests/cli-run-no-network.json");
 
+const SERVICE: &str = r#"{"Name":"api","EndpointSpec":{"Ports":[{"TargetPort":80}]},"TaskTemplate":
+    {"ContainerSpec":{"Image":"busybox","Command":["sleep"]},"Networks":[{"Target":"mesh"}]}}"#;
+/// A secret or a config.
+const FILE: &str = r#"{"Name":"file","Labels":{"a":"b"},"Data":"eA=="}"#;
+
 /// Test calls to the Docker API. They must run in order, because later calls use the state left by
 /// earlier calls. The container named `up` is running, and the container named `down` was never
-/// started. `EXEC` in a path is replaced with the id of the latest exec.
+/// started. `EXEC` in a path is replaced with the id of the latest exec. `TASK` and `VERSION`
+/// stand for the task and the first version of the latest service, secret or config.
 pub const CALLS: &[Call] = &[
     ("GET /_ping", "/_ping", "", 200),
     ("HEAD /_ping", "/_ping", "", 200),
@@ -143,6 +150,47 @@ pub const CALLS: &[Call] = &[
     ("DELETE /containers/{id}", "/containers/up", "", 409),
     ("DELETE /containers/{id}", "/containers/up?force=1", "", 204),
     ("DELETE /containers/{id}", "/containers/up", "", 404),
+    ("GET /swarm", "/swarm", "", 503),
+    ("POST /swarm/leave", "/swarm/leave", "", 503),
+    ("POST /swarm/init", "/swarm/init", r#"{"Spec":{"Labels":{"a":"b"}}}"#, 200),
+    ("POST /swarm/init", "/swarm/init", "{}", 503),
+    ("GET /swarm", "/swarm", "", 200),
+    ("GET /info", "/info", "", 200),
+    ("GET /nodes", "/nodes", "", 200),
+    ("GET /nodes/{id}", "/nodes/host-1", "", 200),
+    ("GET /nodes/{id}", "/nodes/nope", "", 404),
+    ("POST /networks/create", "/networks/create", r#"{"Name":"mesh","Driver":"overlay"}"#, 201),
+    ("POST /services/create", "/services/create", SERVICE, 201),
+    ("POST /services/create", "/services/create", SERVICE, 409),
+    ("POST /services/{id}/update", "/services/api/update?version=VERSION", SERVICE, 200),
+    ("POST /services/{id}/update", "/services/api/update?version=VERSION", SERVICE, 409),
+    ("GET /services", "/services?status=true", "", 200),
+    ("GET /services/{id}", "/services/api?insertDefaults=true", "", 200),
+    ("GET /services/{id}", "/services/nope", "", 404),
+    ("GET /services/{id}/logs", "/services/api/logs?stdout=1", "", 200),
+    ("GET /tasks", "/tasks", "", 200),
+    ("GET /tasks/{id}", "/tasks/TASK", "", 200),
+    ("GET /tasks/{id}/logs", "/tasks/TASK/logs?stdout=1", "", 200),
+    ("DELETE /services/{id}", "/services/api", "", 200),
+    ("DELETE /services/{id}", "/services/api", "", 404),
+    ("GET /tasks/{id}", "/tasks/TASK", "", 404),
+    ("POST /swarm/leave", "/swarm/leave?force=1", "", 200),
+    ("POST /secrets/create", "/secrets/create", FILE, 201),
+    ("POST /secrets/create", "/secrets/create", FILE, 409),
+    ("GET /secrets", "/secrets", "", 200),
+    ("GET /secrets/{id}", "/secrets/file", "", 200),
+    ("POST /secrets/{id}/update", "/secrets/file/update?version=VERSION", FILE, 200),
+    ("DELETE /secrets/{id}", "/secrets/file", "", 204),
+    ("DELETE /secrets/{id}", "/secrets/file", "", 404),
+    ("GET /secrets/{id}", "/secrets/file", "", 404),
+    ("POST /configs/create", "/configs/create", FILE, 201),
+    ("POST /configs/create", "/configs/create", FILE, 409),
+    ("GET /configs", "/configs", "", 200),
+    ("GET /configs/{id}", "/configs/file", "", 200),
+    ("POST /configs/{id}/update", "/configs/file/update?version=VERSION", FILE, 200),
+    ("DELETE /configs/{id}", "/configs/file", "", 204),
+    ("DELETE /configs/{id}", "/configs/file", "", 404),
+    ("GET /configs/{id}", "/configs/file", "", 404),
     // This call comes last, so that its response contains the events of all earlier calls.
     ("GET /events", "/events?since=0&until=NOW", "", 200),
 ];
@@ -232,6 +280,25 @@ pub const INVALID_CALLS: &[Call] = &[
     ("POST /containers/{id}/exec", "/containers/up/exec", r#"{"Cmd":["x"],"Tty":"x"}"#, 400),
     ("POST /exec/{id}/start", "/exec/any/start", r#"{"Detach":7}"#, 400),
     ("POST /exec/{id}/resize", "/exec/any/resize?h=x&w=1", "", 400),
+    ("POST /swarm/init", "/swarm/init", r#"{"AutoLockManagers":true}"#, 400),
+    ("POST /swarm/init", "/swarm/init", r#"{"DefaultAddrPool":["10.0.0.0/8"]}"#, 400),
+    ("GET /secrets", "/secrets?BAD", "", 400),
+    ("POST /secrets/create", "/secrets/create", r#"{"Name":"file","Data":"?"}"#, 400),
+    ("POST /secrets/{id}/update", "/secrets/any/update?version=x", "{}", 400),
+    ("GET /configs", "/configs?BAD", "", 400),
+    ("POST /configs/create", "/configs/create", r#"{"Name":"file","Data":"?"}"#, 400),
+    ("POST /configs/{id}/update", "/configs/any/update?version=x", "{}", 400),
+    ("POST /secrets/create", "/secrets/create", r#"{"Data":"eA==","Driver":{"Name":"d"}}"#, 400),
+    // The remaining calls need swarm mode.
+    ("POST /swarm/init", "/swarm/init", "{}", 200),
+    ("GET /nodes", "/nodes?BAD", "", 400),
+    ("GET /services", "/services?BAD", "", 400),
+    ("POST /services/create", "/services/create", "[]", 400),
+    ("POST /services/create", "/services/create", r#"{"Name":7}"#, 400),
+    ("POST /services/{id}/update", "/services/any/update?version=x", "{}", 400),
+    ("GET /services/{id}/logs", "/services/any/logs?stdout=1", "", 404),
+    ("GET /tasks", "/tasks?BAD", "", 400),
+    ("GET /tasks/{id}/logs", "/tasks/up/logs?stdout=1", "", 404),
 ];
 
 /// Returns a create body with many options set, so that inspect returns many fields.
@@ -270,6 +337,7 @@ pub async fn check(
     calls: &[Call],
     validate: impl Fn(&str, &http::Response) -> Option<String>,
 ) {
+    cell.until(|fleet| fleet.feature_level() >= FeatureLevel::SERVICES).await;
     cell.load_busybox().await;
     let store = StorePlace::Datastore { datastore: node::SHARED, folder: "main".to_owned() };
     cell.set_store(DEFAULT_STORE, store).await;
@@ -278,10 +346,12 @@ pub async fn check(
     cell.created("down", &["sleep"], many_options()).await;
     cell.post("/containers/up/start").await;
     let (mut failures, mut exec) = (Vec::new(), String::new());
+    let (mut task, mut version) = (String::new(), String::new());
     for call in calls {
         let (operation, path, body, status) = *call;
         let now = cell.scheduler.watch().borrow().time().0 / 1000 + 1;
         let path = path.replace("EXEC", &exec).replace("NOW", &now.to_string());
+        let path = path.replace("TASK", &task).replace("VERSION", &version);
         let path = format!("/v1.50{}", path.replace("BAD", BAD_FILTER));
         let method = operation.split_once(' ').unwrap().0;
         let headers = [("content-type", "application/json")];
@@ -294,6 +364,15 @@ pub async fn check(
             failures.push(format!("{call:?}: {validate}"));
         } else if operation == "POST /containers/{id}/exec" && status == 201 {
             exec = answer.json()["Id"].as_str().unwrap().to_owned();
+        } else if operation == "POST /services/create" && status == 201 {
+            let id = answer.json()["ID"].as_str().unwrap().parse().unwrap();
+            cell.until(|fleet| fleet.ready_replicas(id) == 1).await;
+            let fleet = cell.fleet();
+            task = fleet.tasks_of(id).next().unwrap().id.to_string();
+            version = fleet.service(id).unwrap().version().to_string();
+        } else if body == FILE && status == 201 {
+            let id = answer.json()["ID"].as_str().unwrap().parse().unwrap();
+            version = cell.fleet().secret(id).unwrap().meta.modified.to_string();
         }
     }
     assert!(failures.is_empty(), "{}", failures.join("\n"));

@@ -52,11 +52,9 @@ fn every_supported_route_has_valid_and_invalid_test_calls() {
 fn every_unsupported_route_is_refused_with_message() {
     with_cell(0, |cell| async move {
         for (method, path, _) in ROUTES.iter().filter(|route| !matches!(route.2, Served::By(_))) {
-            // Docker Engine answers `/swarm/leave` with 503 when the node is not part of a swarm.
-            let status = if *path == "/swarm/leave" { 503 } else { 501 };
             let path = path.replace("{id}", "some").replace("{name}", "some");
             let answer = http::request(cell.docker, method, &path, &[], "{}").await;
-            let is_refused = answer.status == status && !answer.message().is_empty();
+            let is_refused = answer.status == 501 && !answer.message().is_empty();
             assert!(is_refused, "{method} {path}: {answer:?}");
         }
     });

@@ -9,6 +9,8 @@ mod images;
 mod networks;
 mod removal;
 mod round_trip;
+mod secrets;
+mod services;
 mod streams;
 mod system;
 mod uploads;

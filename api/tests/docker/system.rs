@@ -42,9 +42,9 @@ fn unsupported_versions_and_routes_get_specific_errors() {
             (get("/frob").await.status, get("/frob").await.message().as_str()),
             (404, "page not found")
         );
-        let swarm = get("/v1.50/swarm").await;
-        assert_eq!(swarm.status, 501);
-        assert!(swarm.message().contains("swarm mode is not supported"), "{swarm:?}");
+        get("/v1.50/swarm").await.expect_text(503, "docker swarm init");
+        get("/v1.50/nodes").await.expect_text(501, "docker swarm init");
+        cell.post("/swarm/join").await.expect_text(501, "berth join");
         let left = cell.post("/swarm/leave?force=True").await;
         let text = "This node is not part of a swarm";
         assert_eq!((left.status, left.message().as_str()), (503, text));

@@ -5,6 +5,7 @@ use super::{placement, rule, text, token};
 use crate::cell::caller::{Caller, EMPTY};
 use crate::cell::http::Response;
 use crate::cell::{Cell, with_networks};
+use berth_model::FeatureLevel;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -50,6 +51,13 @@ impl Owner {
         let body = json!({"Image": "payroll:1", "Labels": labels, "HostConfig": host});
         let container = caller.run("ledger", body).await;
         let exec = docker("POST /containers/ledger/exec", json!({"Cmd": ["true"]})).await;
+        let (service, task) = run_service(cell, &caller).await;
+        let file = |name: &str| json!({"Name": name, "Labels": labels, "Data": "eA=="});
+        let secret = text(
+            &caller.docker("POST /secrets/create", file("passphrase")).await.expect(201)["ID"],
+        );
+        let config =
+            text(&caller.docker("POST /configs/create", file("blueprint")).await.expect(201)["ID"]);
         let rule = caller.v1("POST /rules", rule("quarantine")).await.expect(201);
         let token = caller.v1("POST /tokens", token("butler", "viewer")).await.expect(201);
         let reservation = caller.v1("POST /placements", placement()).await.expect(201);
@@ -68,6 +76,10 @@ impl Owner {
             ("$network", Some("intranet"), Some(network)),
             ("$network", Some("backbone"), None),
             ("$exec", None, Some(exec)),
+            ("$service", Some("billing"), Some(service)),
+            ("$task", None, Some(task)),
+            ("$secret", Some("passphrase"), Some(secret)),
+            ("$config", Some("blueprint"), Some(config)),
             ("$rule", Some("quarantine"), Some(text(&rule["id"]))),
             ("$reservation", None, Some(text(&reservation["items"][0]["id"]))),
             ("$token", Some("butler"), Some(text(&token["id"]))),
@@ -158,6 +170,9 @@ impl Owner {
         let mut state = vec![exec, schedules["items"].to_string(), format!("{endpoint:?}")];
         state.push(format!("{:?} {:?}", run.records, run.ended));
         state.extend(fleet.containers_of(id).map(|it| format!("{it:?}")));
+        state.extend(fleet.services_of(id).map(|it| format!("{it:?}")));
+        state.extend(fleet.secrets_of(id).map(|it| format!("{it:?}")));
+        state.extend(fleet.swarm(id).map(|it| format!("{it:?}")));
         state.extend(fleet.images_of(id).map(|it| format!("{it:?}")));
         state.extend(fleet.volumes_of(id).map(|it| format!("{it:?}")));
         state.extend(fleet.volume_stores(id).map(|it| format!("{it:?}")));
@@ -168,6 +183,20 @@ impl Owner {
             .extend(fleet.tokens().filter(|it| it.meta.endpoint == id).map(|it| format!("{it:?}")));
         state
     }
+}
+
+/// Creates the service `billing`, and returns its id and the id of its running task.
+async fn run_service(cell: &Cell, caller: &Caller) -> (String, String) {
+    cell.until(|fleet| fleet.feature_level() >= FeatureLevel::SERVICES).await;
+    caller.docker("POST /swarm/init", EMPTY).await.expect(200);
+    let container = json!({"Image": "payroll:1", "Command": ["sleep"]});
+    let limits = json!({"NanoCPUs": 100_000_000, "MemoryBytes": 64 << 20});
+    let task = json!({"ContainerSpec": container, "Resources": {"Limits": limits}});
+    let spec = json!({"Name": "billing", "TaskTemplate": task});
+    let service = text(&caller.docker("POST /services/create", spec).await.expect(201)["ID"]);
+    let id = service.parse().unwrap();
+    cell.until(|fleet| fleet.ready_replicas(id) == 1).await;
+    (service, text(&caller.docker("GET /tasks", EMPTY).await.expect(200)[0]["ID"]))
 }
 
 async fn send(cell: &Cell, caller: &Caller, request: &Request) -> Response {
@@ -224,6 +253,7 @@ fn no_route_reveals_or_changes_objects_of_another_tenant() {
         let mut owner = Owner::create(&cell).await;
         let other = cell.tenant(OTHER).await;
         other.docker("POST /networks/create", json!({"Name": "own"})).await.expect(201);
+        other.docker("POST /swarm/init", EMPTY).await.expect(200);
         other.run("own", json!({"HostConfig": {"NetworkMode": "own"}})).await;
         let now = cell.fleet().time().0;
         owner.references.insert("$now", vec![format!("{}.{:03}000000", now / 1000, now % 1000)]);
@@ -282,6 +312,10 @@ fn no_route_reveals_or_changes_objects_of_another_tenant() {
             "GET /volumes/{name}",
             "GET /networks/{id}",
             "GET /exec/{id}/json",
+            "GET /services/{id}",
+            "GET /tasks/{id}",
+            "GET /secrets/{id}",
+            "GET /configs/{id}",
             "GET /v1/container-vms/{container}",
             "GET /v1/rules/{rule}",
             "GET /v1/placements/{placement}",

@@ -269,6 +269,8 @@ impl From<Rejection> for Problem {
             | Rejection::NoSuchRule(_)
             | Rejection::NoSuchToken(_)
             | Rejection::NoSuchVolume(_)
+            | Rejection::NoSuchService(_)
+            | Rejection::NoSuchSecret { .. }
             | Rejection::NoSuchNetwork(_) => ProblemKind::NotFound,
             Rejection::TokenEnded | Rejection::CertificateRevoked => ProblemKind::Unauthenticated,
             Rejection::NameTaken { .. } => ProblemKind::NameTaken,
@@ -289,6 +291,7 @@ impl From<Rejection> for Problem {
             | Rejection::Immovable { .. }
             | Rejection::Migrating { .. }
             | Rejection::RollingConflict(_)
+            | Rejection::ServiceConflict(_)
             | Rejection::LevelTooLow { .. } => ProblemKind::Conflict,
             Rejection::QuotaExceeded { .. } => ProblemKind::QuotaExceeded,
             Rejection::InUse { .. }

@@ -58,7 +58,9 @@ mod resolve;
 mod revocations;
 mod rules;
 mod schema;
+mod secrets;
 mod self_service;
+mod services;
 mod settings;
 mod show;
 mod sse;
@@ -267,7 +269,7 @@ pub async fn serve_with(
         server.bind(address).map_err(bind)?
     };
     let address = server.addrs().first().copied().unwrap_or(address);
-    operations.controllers.start();
+    operations.start_controllers();
     let server = server.run();
     let handle = server.handle();
     let task = actix_rt::spawn(async move {

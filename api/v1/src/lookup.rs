@@ -158,6 +158,16 @@ pub fn owner_for(
     }
 }
 
+/// Like [`owner_for`], for a new object that `system` cannot own.
+pub fn required_owner(
+    caller: &Caller,
+    fleet: &Fleet,
+    name: Option<&str>,
+) -> Result<EndpointId, Problem> {
+    let owner = Some(owner_for(caller, fleet, name)?).filter(|it| *it != EndpointId::SYSTEM);
+    owner.ok_or_else(|| Problem::contradiction("endpoint", "name an endpoint, such as `default`"))
+}
+
 /// Refuses the owner `system` for a request whose field `at` needs an endpoint.
 pub fn require_endpoint(owner: EndpointId, at: &str) -> Result<(), Problem> {
     if owner != EndpointId::SYSTEM {
@@ -195,6 +205,27 @@ fn ambiguous(kind: &str, name: &str) -> Problem {
         ProblemKind::Ambiguous,
         format!("several endpoints have a {kind} `{name}`; use endpoint/{name}"),
     )
+}
+
+/// Finds an object visible to the caller by `endpoint/name` or an unambiguous name. `named` looks
+/// in one endpoint.
+pub fn by_name<T>(
+    caller: &Caller,
+    fleet: &Fleet,
+    kind: &str,
+    text: &str,
+    named: impl Fn(EndpointId, &str) -> Option<T>,
+) -> Result<T, Problem> {
+    if let Some((owner_name, name)) = text.split_once('/') {
+        let owner = owner(fleet, Some(owner_name)).ok().filter(|owner| caller.reaches(*owner));
+        return owner.and_then(|owner| named(owner, name)).ok_or_else(|| missing(kind, text));
+    }
+    let mut found = owners(caller, fleet).into_iter().filter_map(|owner| named(owner, text));
+    match (found.next(), found.next()) {
+        (Some(object), None) => Ok(object),
+        (Some(_), Some(_)) => Err(ambiguous(kind, text)),
+        (None, _) => Err(missing(kind, text)),
+    }
 }
 
 /// Finds a container VM visible to the caller by id, id prefix, `endpoint/name` or an unambiguous

@@ -32,7 +32,7 @@ fn read<T: DeserializeOwned>(body: &[u8]) -> Result<(), String> {
 }
 
 /// The body deserializer of each operation, by operation id.
-const READERS: [(&str, Reader); 54] = [
+const READERS: [(&str, Reader); 59] = [
     ("askCapacity", read::<CapacityRequest>),
     ("createCluster", read::<ClusterRequest>),
     ("createContainerVm", read::<view::ContainerVmOptions>),
@@ -86,6 +86,11 @@ const READERS: [(&str, Reader); 54] = [
     ("putFailoverClusters", read::<FailoverRequest>),
     ("putCluster", read::<super::clusters::PutBody>),
     ("applySettings", read::<super::settings::bodies::Settings>),
+    ("createService", read::<view::ServiceRequest>),
+    ("putService", read::<view::ServiceSettings>),
+    ("scaleService", read::<view::ScaleRequest>),
+    ("createSecret", read::<view::SecretRequest>),
+    ("createConfig", read::<view::SecretRequest>),
     ("drainCluster", read::<ClusterDrainRequest>),
 ];
 

@@ -66,6 +66,8 @@ const OPERATIONS: &[&[Operation]] = &[
     volumes::drain::OPERATIONS,
     volume_stores::OPERATIONS,
     volume_schedules::OPERATIONS,
+    super::services::OPERATIONS,
+    super::secrets::OPERATIONS,
     placements::OPERATIONS,
     rules::OPERATIONS,
     super::settings::OPERATIONS,

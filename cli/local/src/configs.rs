@@ -56,7 +56,12 @@ const BACKUPS: &str = "backups";
 pub fn write(state: &Path, cell: &CellFile, settings: &CellSettings) -> Result<()> {
     for process in cell.processes.iter().filter(|process| process.running().is_none()) {
         let text = match process.kind {
-            Kind::Scheduler => toml::to_string(&scheduler(state, cell, process, settings)?),
+            Kind::Scheduler => {
+                // The replicas have their certificates in one directory, and so share the key file.
+                let config = scheduler(state, cell, process, settings)?;
+                config.key_file().create_if_missing().context("cannot create a key for secrets")?;
+                toml::to_string(&config)
+            }
             Kind::Node => toml::to_string(&node(state, cell, process, settings)?),
             Kind::Keeper => toml::to_string(&keeper(cell, process)?),
             Kind::Switch => toml::to_string(&switch(state, cell, process, settings)?),
@@ -118,6 +123,7 @@ fn scheduler(
         fence: Default::default(),
         replica: process.number.into(),
         data: plan::data_directory(state, process),
+        secret_keys: None,
         tls: certificates::files(state, cell, &process.config).into(),
         raft: RaftSection::at(address(process, "raft")?, replicas(cell, "raft")),
         nodes: NodesSection::at(address(process, "nodes")?),

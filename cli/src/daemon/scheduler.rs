@@ -121,6 +121,7 @@ fn options(config: &SchedulerConfig) -> Result<Options> {
     options.fence_commands = config.fence.clone();
     options.placement_queue = config.planning.queue_items;
     options.backup = config.backup.as_ref().map(BackupSection::options);
+    options.key_file = config.key_file();
     options.max_hold = config.planning.max_hold_ms.map(Duration::from_millis);
     Ok(options)
 }

@@ -9,6 +9,7 @@ mod cpu;
 mod host;
 pub mod interfaces;
 mod network;
+mod secret_keys;
 mod storage;
 
 use crate::setup::Layout;
@@ -139,6 +140,7 @@ pub async fn examine(machine: &Machine, stage: Stage) -> Vec<DoctorFinding> {
     findings.extend(network::check(machine, stage));
     if stage == Stage::Installed {
         findings.extend(certificates::check(machine));
+        findings.extend(machine.scheduler.as_ref().map(secret_keys::check));
     }
     findings
 }

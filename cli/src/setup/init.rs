@@ -15,6 +15,7 @@ use berth_client::{Client, ListQuery, WriteOptions};
 use berth_model::volume::DEFAULT_STORE;
 use berth_model::{CellId, HostId};
 use berth_node::options::HypervisorKind;
+use berth_scheduler::secret_keys::{self, KeyFile};
 use berth_wire::pki::{self, Authority};
 use berth_wire::tls::{self, Identity, Tls};
 
@@ -129,6 +130,8 @@ async fn create_cell(arguments: &Arguments) -> Result<()> {
             &key,
         )?;
     }
+    let key_file = KeyFile::at(layout.etc().join(secret_keys::FILE_NAME));
+    key_file.create_if_missing().context("cannot create a key for secrets")?;
     plan.write(&files)?;
     progress::line(&format!(
         "created {} at {ip}; its files are in {}",

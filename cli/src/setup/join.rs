@@ -133,6 +133,14 @@ async fn set_up(arguments: &Arguments, at: &str, token: &JoinToken) -> Result<()
         false => plan.host(identity.id.parse()?, &cell(&plan, joined, &api)?)?,
     };
     plan.write(&configs)?;
+    let key_file = layout.etc().join(berth_scheduler::secret_keys::FILE_NAME);
+    if is_scheduler && !key_file.exists() {
+        progress::line(&format!(
+            "copy {} from another scheduler, with mode 0600; without it, containers with secrets \
+             cannot start while this scheduler leads",
+            key_file.display()
+        ));
+    }
     let roles: Vec<Role> = configs.iter().map(|(role, _)| *role).collect();
     let replica =
         ReplicaRequest { id: identity.id.parse().unwrap_or(0), address: plan.at(RAFT).to_string() };

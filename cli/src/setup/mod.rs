@@ -7,6 +7,7 @@
 //! | `systemd` | installing and starting the units |
 //! | `assets` | the guest kernel and initramfs |
 //! | `context` | a user's Docker context |
+//! | `secret_key` | the keys that encrypt secrets |
 //! | `shutdown` | draining a host before it shuts down |
 //! | `manual` | man pages and shell completions |
 
@@ -16,6 +17,7 @@ pub mod context;
 pub mod init;
 pub mod join;
 pub mod manual;
+pub mod secret_key;
 pub mod shutdown;
 mod systemd;
 

@@ -22,7 +22,9 @@ pub mod output;
 pub mod placement;
 mod polling;
 pub mod rejection;
+pub mod secret;
 pub mod selector;
+pub mod service;
 pub mod settings;
 #[cfg(feature = "bench")]
 pub mod simulate;

@@ -15,6 +15,7 @@ import { Incident } from "./incident";
 import { Networks } from "./networks";
 import { Overview } from "./overview";
 import { Rules } from "./rules";
+import { Service } from "./service";
 import { Datastore, Volume } from "./storage";
 
 export interface Section {
@@ -55,6 +56,7 @@ export const SECTIONS: Section[] = [
   { path: "hosts", title: "Hosts", key: "h", All: listPage(lists.Hosts, true, "condition", CONDITIONS), One: Host },
   { path: "container-vms", title: "Container VMs", key: "v", forTenants: true, All: listPage(lists.ContainerVms, true, "state", PHASES), One: ContainerVm },
   { path: "pods", title: "Pods", key: "p", forTenants: true, All: listPage(lists.Pods, true, "state", PHASES) },
+  { path: "services", title: "Services", key: "s", forTenants: true, All: listPage(lists.Services, true), One: Service },
   { path: "images", title: "Images", key: "a", forTenants: true, All: Images },
   { path: "networks", title: "Networks", key: "n", forTenants: true, All: Networks },
   { path: "volumes", title: "Volumes", key: "u", forTenants: true, All: listPage(lists.Volumes, true), One: Volume },

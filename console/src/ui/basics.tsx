@@ -12,9 +12,9 @@ type Children = { children?: ComponentChildren };
 
 const TONES: [Tone, string[]][] = [
   ["good", ["connected", "running", "ready", "moved", "migrated", "restarted", "recovered", "hold", "returned", "leader", "done", "healthy", "satisfied"]],
-  ["busy", ["starting", "stopping", "going", "migrating", "moving", "leaving", "arriving", "recovering", "restarting", "queued", "migration-began", "draining", "working", "returning"]],
-  ["warn", ["pending", "waiting", "maintenance", "suspect", "silent", "agent-down", "partitioned", "unknown", "fencing", "refused", "held", "warning", "open", "paused", "unmet"]],
-  ["bad", ["dead", "isolated", "unheard", "datastore-lost", "lost", "failed", "broken", "critical", "brake-engaged", "migration-failed", "host-fenced", "unreachable", "unhealthy", "violated"]],
+  ["busy", ["starting", "stopping", "going", "migrating", "moving", "leaving", "arriving", "recovering", "restarting", "queued", "migration-began", "draining", "working", "returning", "updating", "rolling-back", "converging"]],
+  ["warn", ["pending", "waiting", "maintenance", "suspect", "silent", "agent-down", "partitioned", "unknown", "fencing", "refused", "held", "warning", "open", "paused", "unmet", "not-ready"]],
+  ["bad", ["dead", "isolated", "unheard", "datastore-lost", "lost", "failed", "broken", "critical", "brake-engaged", "migration-failed", "host-fenced", "unreachable", "unhealthy", "violated", "degraded"]],
 ];
 
 export function tone(state: string): Tone {
@@ -124,7 +124,7 @@ export function Time({ at }: { at: number }): JSX.Element {
   return <time dateTime={date.toISOString()} title={date.toLocaleString()}>{ago(at)}</time>;
 }
 
-const TENANT_KINDS = ["container-vms", "volumes", "endpoints"];
+const TENANT_KINDS = ["container-vms", "services", "volumes", "endpoints"];
 
 /** A link to an object, or plain text if the user may not see its page. */
 export function Link(props: Children & { kind: string; name?: string | number | null }): JSX.Element {

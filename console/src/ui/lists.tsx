@@ -61,6 +61,32 @@ export const Pods = listOf<Api["PodView"]>(
   },
 );
 
+export function serviceState({ rollout, problem, converged }: Api["ServiceView"]): string {
+  if (rollout?.state.endsWith("paused")) return "paused";
+  if (problem) return "degraded";
+  if (rollout?.state === "updating") return "updating";
+  if (rollout?.state === "rollback_started") return "rolling-back";
+  return converged ? "ready" : "converging";
+}
+
+export function servicePorts({ ports = [] }: Api["ServiceView"]): string {
+  return ports.map((it) => `${it.host_port} → ${it.port}/${it.protocol}`).join(", ");
+}
+
+export const Services = listOf<Api["ServiceView"]>(
+  "/v1/services",
+  { fields: "name,endpoint,image,replicas,ready,converged,problem,rollout,ports" },
+  "No services. Create one with docker service create or docker stack deploy.",
+  {
+    Name: (service) => <Link kind="services" name={fullName(service)}>{service.name}</Link>,
+    State: (service) => <Badge state={serviceState(service)} />,
+    Endpoint: (service) => <Link kind="endpoints" name={service.endpoint} />,
+    Image: (service) => service.image,
+    "Ready replicas": (service) => <Meter used={service.ready} limit={service.replicas} unit={count} isSoft />,
+    Ports: (service) => servicePorts(service) || "–",
+  },
+);
+
 export const Hosts = listOf<Api["HostView"]>(
   "/v1/hosts",
   { fields: "name,condition,cluster,placed,capacity,charged" },

@@ -17,12 +17,12 @@ interface Result {
 }
 
 const CELL_KINDS = { clusters: "cluster", hosts: "host", datastores: "datastore" };
-const TENANT_KINDS = { endpoints: "endpoint", "container-vms": "container VM", volumes: "volume" };
+const TENANT_KINDS = { endpoints: "endpoint", "container-vms": "container VM", services: "service", volumes: "volume" };
 
 async function find(search: string, kinds: Record<string, string>): Promise<Result[]> {
   const fields = "name,endpoint";
   const result = (kind: string, { name, endpoint }: Named): Result => {
-    const isOwned = kind === "container-vms" || kind === "volumes";
+    const isOwned = ["container-vms", "services", "volumes"].includes(kind);
     const link = href(kind, isOwned ? `${endpoint}/${name}` : name);
     return { name, link, kind: kinds[kind] + (isOwned ? ` of ${endpoint}` : "") };
   };

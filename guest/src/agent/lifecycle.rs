@@ -3,7 +3,7 @@
 use super::flush::{self, Flush};
 use super::health::Checks;
 use super::{Agent, ContainerExit, Phase, log_failure};
-use crate::container::{Process, StartResult};
+use crate::container::{Process, StartResult, secrets};
 use crate::error::{AgentError, ErrorContext as _};
 use crate::host_files::HostFiles;
 use crate::modules;
@@ -73,6 +73,7 @@ impl Agent {
         let nics =
             configured.map(|nics| *nics).or_else(|| spec.network.as_ref().map(network::single_nic));
         self.host_files = Some(HostFiles::write(spec, nics.as_ref())?);
+        secrets::stage(spec, &std::mem::take(&mut self.secrets))?;
         cgroup::make(spec)?;
         let group = cgroup::events()?;
         self.poller.add_notification(Token::Group, &group)?;

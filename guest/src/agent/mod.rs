@@ -91,6 +91,8 @@ pub struct Agent {
     /// NIC configuration that the node sent before its `Setup` message. It is applied during
     /// `Setup`.
     nics: Option<Box<GuestNics>>,
+    /// The data of secrets and configs, until `Setup` writes their files.
+    secrets: crate::container::secrets::Received,
     host_files: Option<HostFiles>,
     /// Detects a container that stalls for lack of memory. Set only if the container has a memory
     /// limit.
@@ -172,6 +174,7 @@ pub fn run(machine: Machine) -> Result<&'static str, AgentError> {
         checks: None,
         interfaces: Interfaces::default(),
         nics: None,
+        secrets: BTreeMap::new(),
         host_files: None,
         stalls: None,
         freezing: None,

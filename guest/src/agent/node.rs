@@ -106,6 +106,11 @@ impl Agent {
             }
             HostToGuest::FreezeVolume { volume, seconds } => self.freeze_volume(volume, seconds),
             HostToGuest::SetNics(nics) => self.set_nics(nics),
+            HostToGuest::Secret { id, data } => {
+                if matches!(self.phase, Phase::Idle) {
+                    self.secrets.insert(id, data);
+                }
+            }
             HostToGuest::Module(chunk) => self.relay_module_chunk(&chunk),
             HostToGuest::PowerOff => self.begin_power_off(),
             HostToGuest::HostShutdown => {

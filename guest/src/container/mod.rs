@@ -25,6 +25,7 @@ mod mounts;
 mod nfs;
 mod populate;
 mod reaper;
+pub mod secrets;
 mod terminal;
 mod volumes;
 

@@ -7,6 +7,7 @@
 
 use super::NfsMount;
 use super::copies::{self, DetachedCopy};
+use super::secrets::{self, DetachedSecret};
 use super::volumes::{DetachedVolume, Volumes};
 use crate::error::{AgentError, ErrorContext as _};
 use crate::power::log_to_console;
@@ -65,6 +66,7 @@ pub fn enter(spec: &GuestSpec) -> Result<Vec<NfsMount>, AgentError> {
     let files = detached_host_files()?;
     let mut volumes = Volumes::take(spec)?;
     let copies = copies::take(spec)?;
+    let secrets = secrets::take(spec)?;
     let is_privileged = device_rules::is_privileged(spec);
     let has_own_mtab = fs::symlink_metadata(format!("{UPPER}{MOUNT_TABLE}")).is_ok();
     std::env::set_current_dir(ROOT).during(|| "enter the container's root")?;
@@ -84,12 +86,13 @@ pub fn enter(spec: &GuestSpec) -> Result<Vec<NfsMount>, AgentError> {
     // A failure to create /.dockerenv or /etc/mtab is only logged: a full disk must not prevent a
     // container from starting.
     docker_files(has_own_mtab).unwrap_or_else(|error| log_to_console(&error.text()));
-    for (path, source) in outer_first(mount_points(spec, &volumes, &copies)) {
+    for (path, source) in outer_first(mount_points(spec, &volumes, &copies, &secrets)) {
         match source {
             MountSource::Tmpfs(wanted) => mount_tmpfs(wanted)?,
             MountSource::Directory => make_directory(path)?,
             MountSource::Volume(volume) => volume.mount()?,
             MountSource::Copy(copy) => copy.mount()?,
+            MountSource::Secret(secret) => secret.mount()?,
         }
     }
     device_rules::requested(spec).iter().try_for_each(make_device)?;
@@ -117,12 +120,14 @@ enum MountSource<'a> {
     Directory,
     Volume(&'a DetachedVolume),
     Copy(&'a DetachedCopy),
+    Secret(&'a DetachedSecret),
 }
 
 fn mount_points<'a>(
     spec: &'a GuestSpec,
     volumes: &'a Volumes,
     copies: &'a [DetachedCopy],
+    secrets: &'a [DetachedSecret],
 ) -> Vec<(&'a str, MountSource<'a>)> {
     let tmpfs = spec.confinement.tmpfs.iter();
     let tmpfs = tmpfs.map(|wanted| (wanted.path.as_str(), MountSource::Tmpfs(wanted)));
@@ -130,7 +135,8 @@ fn mount_points<'a>(
     let own = own.map(|path| (path.as_str(), MountSource::Directory));
     let taken = volumes.mounts.iter().map(|taken| (taken.path(), MountSource::Volume(taken)));
     let copies = copies.iter().map(|copy| (copy.path.as_str(), MountSource::Copy(copy)));
-    tmpfs.chain(own).chain(taken).chain(copies).collect()
+    let secrets = secrets.iter().map(|it| (it.path.as_str(), MountSource::Secret(it)));
+    tmpfs.chain(own).chain(taken).chain(copies).chain(secrets).collect()
 }
 
 /// Sorts mounts by path depth. A mount hides everything below its path, so parents must be mounted

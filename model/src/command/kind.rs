@@ -104,6 +104,8 @@ impl CommandBody {
             CommandBody::RollMaintenance { .. } => "roll_maintenance",
             CommandBody::MigrateDisks { .. } => "migrate_disks",
             CommandBody::ReportDiskCopy(_) => "report_disk_copy",
+            CommandBody::Service(_) => "service",
+            CommandBody::Secret(_) => "secret",
         }
     }
 
@@ -151,6 +153,8 @@ impl CommandBody {
             | CommandBody::CreateExtendedContainer { .. }
             | CommandBody::MigrateDisks { .. }
             | CommandBody::SetUpContainer { .. } => true,
+            CommandBody::Service(command) => command.can_wait(),
+            CommandBody::Secret(command) => command.can_wait(),
             CommandBody::ChangeHosts { maintenance, .. } => maintenance.is_none(),
             CommandBody::RollMaintenance { step, .. } => matches!(step, RollingStep::Start { .. }),
             CommandBody::Bootstrap(_)
@@ -211,6 +215,14 @@ impl CommandBody {
     /// kind, add a case before this function's final default. Commands that create the cell require
     /// no feature level, because the cell has none yet.
     pub fn level(&self) -> FeatureLevel {
+        if matches!(
+            self,
+            CommandBody::Service(_)
+                | CommandBody::Secret(_)
+                | CommandBody::ChangeSettings { record: crate::Record::Service(_), .. }
+        ) {
+            return FeatureLevel::SERVICES;
+        }
         if matches!(
             self,
             CommandBody::DrainHosts { .. }

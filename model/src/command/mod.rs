@@ -552,6 +552,8 @@ pub enum CommandBody {
     },
     /// Records the progress or the result of an offline disk copy.
     ReportDiskCopy(crate::disk_copy::DiskCopyReport),
+    Service(Box<crate::service::ServiceCommand>),
+    Secret(Box<crate::secret::SecretCommand>),
 }
 
 impl CommandBody {

@@ -62,7 +62,7 @@ pub const RESERVATION_LABEL: &str = "berth.reservation";
 /// Returns a warning for each `berth.*` label that has no effect on a container. The labels under
 /// `berth.ha` are validated when the container is created.
 pub fn label_warnings(labels: &BTreeMap<String, String>) -> Vec<String> {
-    const RECOGNIZED: [&str; 4] = ["boot", "cluster", "ha", "reservation"];
+    const RECOGNIZED: [&str; 6] = ["boot", "cluster", "configs", "ha", "reservation", "secrets"];
     // `docker inspect` adds these `berth.*` labels to its output. They cause no warning, because a
     // client that re-creates a container from that output copies them all.
     const ADDED_BY_INSPECT: [&str; 3] = ["host", "datastore", "delta-replaced"];
@@ -80,7 +80,8 @@ pub fn label_warnings(labels: &BTreeMap<String, String>) -> Vec<String> {
     let warning = |label| {
         format!(
             "label {label:?} has no effect: berth reads {BOOT_LABEL}, berth.cluster, \
-             {RESERVATION_LABEL}, berth.ha, berth.ha.* and berth.disk.{{read,write}}-{{bps,iops}}"
+             {RESERVATION_LABEL}, berth.secrets, berth.configs, berth.ha, berth.ha.* and \
+             berth.disk.{{read,write}}-{{bps,iops}}"
         )
     };
     labels.keys().filter(is_unknown).map(warning).collect()

@@ -48,7 +48,8 @@ pub use spec::{
 use crate::container::confinement::Limits;
 use crate::container::exec::{FromExec, ToExec};
 use crate::container::health::HealthReport;
-use crate::ids::VolumeId;
+use crate::ids::{SecretId, VolumeId};
+use crate::secret::Plaintext;
 use crate::stream::{Sample, bytes};
 use crate::units::Bytes;
 use serde::{Deserialize, Serialize};
@@ -58,7 +59,7 @@ pub use crate::compat::in_guest::*;
 
 /// The range of protocol versions that this build supports.
 pub const PROTOCOL_MIN: u16 = 3;
-pub const PROTOCOL_MAX: u16 = 10;
+pub const PROTOCOL_MAX: u16 = 11;
 /// The first guest protocol version whose agents support the `Halt` message.
 pub const HALTS_SINCE: u16 = 4;
 /// The first guest protocol version whose agents slew the clock on a `Clock` message while their
@@ -82,6 +83,8 @@ pub const FLUSH_SINCE: u16 = 9;
 pub const WATCHERS_SINCE: u16 = 10;
 /// The first guest protocol version whose agents export a file disk beside a container's process.
 pub const FILE_DISKS_SINCE: u16 = 10;
+/// The first guest protocol version whose agents mount secrets and configs.
+pub const SECRETS_SINCE: u16 = 11;
 
 /// Name of the virtio-serial port that carries the messages between the node and the guest agent.
 pub const AGENT_PORT: &str = "berth.agent";
@@ -173,6 +176,8 @@ pub enum HostToGuest {
     /// Like `PowerOff`, but the agent records no exit status, so the run is treated as if its host
     /// had failed.
     HostShutdown,
+    /// The data of a secret or config that the container mounts. Sent before `Setup`.
+    Secret { id: SecretId, data: Plaintext },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -117,7 +117,7 @@ impl Directory {
     }
 }
 
-fn apply_changes<K: Ord, V>(
+pub(crate) fn apply_changes<K: Ord, V>(
     map: &mut BTreeMap<K, V>,
     changes: impl IntoIterator<Item = (K, Option<V>)>,
 ) {

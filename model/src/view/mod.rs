@@ -42,6 +42,9 @@ mod replicas;
 mod revocation;
 mod rolling;
 mod rule;
+mod secret;
+mod service;
+mod service_request;
 mod settings;
 mod token;
 mod volume;
@@ -124,6 +127,13 @@ pub use rolling::{
 };
 pub use rule::{
     BreachView, RuleKindView, RulePut, RuleRequest, RuleStatusView, RuleView, TermView,
+};
+pub use secret::{SecretRequest, SecretRotationView, SecretView};
+pub use service::{RolloutView, ServiceView, TaskView, VirtualIpView};
+pub use service_request::{
+    FileReference, RolloutFailureAction, RolloutOrder, RolloutPolicy, ScaleRequest,
+    ServiceNetworkRequest, ServicePortRequest, ServiceRequest, ServiceSettings,
+    TaskRestartCondition, TaskRestartPolicy,
 };
 pub use settings::{ApplyView, FieldChangeView, ObjectChangeView};
 pub use token::{

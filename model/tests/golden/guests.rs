@@ -114,6 +114,10 @@ fn host_to_guest_encoding_is_stable() {
         HostToGuest::SetNics(Box::new(nics())),
         HostToGuest::Module(Box::new(ModuleChunk { request: module(), size: 3, bytes: vec![4] })),
         HostToGuest::HostShutdown,
+        HostToGuest::Secret {
+            id: berth_model::SecretId::from_bytes([0x5e; 32]),
+            data: berth_model::secret::Plaintext::new(&[7]),
+        },
     ];
     check(
         &messages,
@@ -138,6 +142,7 @@ fn host_to_guest_encoding_is_stable() {
             SetNics 1101020101010101010a00000218fb7805010a00000101fd00000100000000000000000a0000024001fd00000100000000000000000a000001010a0000010901000a00000301017301016f
             Module 1201016b016d02030104
             HostShutdown 13
+            Secret 14205e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e0107
         "#]],
     );
 }

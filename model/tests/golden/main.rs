@@ -8,6 +8,7 @@ mod enums;
 mod guests;
 mod handover;
 mod networks;
+mod service_commands;
 mod sessions;
 mod streams;
 mod volumes;

@@ -10,10 +10,13 @@ use berth_model::availability::witness::{
 use berth_model::cluster::host::{Accelerator, DatastoreFacts, HostFacts, NumaNode, Supply};
 use berth_model::container::{Exit, StopOrder};
 use berth_model::migration::{Copies, MigrationCost, MigrationNumber, MigrationOrder, Progress};
+use berth_model::secret::{Plaintext, SecretsUpdate};
+use berth_model::service::{Backend, BackendNic, Frontend, ServiceDirectoryUpdate, VirtualAddress};
 use berth_model::session::{FromNode, FromScheduler, Schedulers};
 use berth_model::{
     AssignmentUpdate, Bytes, CellId, Epoch, ExecId, Fact, FoundVm, Generation, Health, HostId,
-    Incarnation, MilliCpus, Report, Resources, Timestamp, VmOrder, Want,
+    HostPort, Incarnation, MilliCpus, Protocol, Report, Resources, ServiceId, Subnet,
+    SwitchAddress, Timestamp, VmOrder, Want,
 };
 use expect_test::expect;
 use std::sync::Arc;
@@ -21,6 +24,34 @@ use std::sync::Arc;
 const HOST: HostId = HostId::from_bytes([0x40; 16]);
 const FENCE: FenceNumber = FenceNumber { incarnation: Incarnation(1), count: 2 };
 const MIGRATION: MigrationNumber = MigrationNumber { incarnation: Incarnation(1), count: 3 };
+
+fn services() -> ServiceDirectoryUpdate {
+    let (service, network) = (ServiceId::from_bytes([0x50; 32]), networks::NETWORK);
+    let (address, names) = (Some([10, 0, 0, 5].into()), vec!["web".to_owned()]);
+    let port = HostPort { protocol: Protocol::Tcp, port: 8080, address: [0; 4].into() };
+    let addresses = vec![VirtualAddress { network, address, names }];
+    let frontend = Frontend { addresses, ports: vec![(port, 80)], alone: true };
+    let nic = BackendNic {
+        network,
+        subnet: Subnet { address: [10, 0, 0, 0].into(), prefix: 24 },
+        gateway: [10, 0, 0, 1].into(),
+        address: networks::ADDRESS,
+        mac: [1; 6],
+    };
+    let at = SwitchAddress { address: ([192, 0, 2, 1], 7131).into(), key: [4; 32] };
+    let backend = Backend { at, nics: vec![nic], is_suspect: true };
+    ServiceDirectoryUpdate {
+        whole: true,
+        frontends: vec![(service, Some(frontend))],
+        backends: vec![((service, CONTAINER), Some(backend))],
+    }
+}
+
+fn secrets() -> SecretsUpdate {
+    let [one, two] = [0x5e, 0x5f].map(|byte| berth_model::SecretId::from_bytes([byte; 32]));
+    let added = [(one, Ok(Plaintext::new(&[7]))), (two, Err("e".to_owned()))].into();
+    SecretsUpdate { needed: [one].into(), added }
+}
 
 fn facts() -> HostFacts {
     let capacity = Resources { cpu: MilliCpus(1), memory: Bytes(2) };
@@ -131,6 +162,8 @@ fn scheduler_to_node_encoding_is_stable() {
             whole: true,
             ranges: vec![([10, 0, 0, 1].into(), Some([10, 0, 0, 9].into()))],
         })),
+        FromScheduler::Services(Box::new(services())),
+        FromScheduler::Secrets(Box::new(secrets())),
     ];
     check(
         &messages,
@@ -145,6 +178,8 @@ fn scheduler_to_node_encoding_is_stable() {
             Directory 07010120303030303030303030303030303030303030303030303030303030303030303001203030303030303030303030303030303030303030303030303030303030303030016e0a000000180a0000010a000000190101720a00000901fb780501010161016210e0e0e0e0e0e0e0e0e0e0e0e0e0e0e0e003040500070201fd0000010000000000000000000000004001036c616e0101000a000035012030303030303030303030303030303030303030303030303030303030303030300a0000020120c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0010101010101010377656200c0000201fbdb1b04040404040404040404040404040404040404040404040404040404040404040100fb901f00000000012030303030303030303030303030303030303030303030303030303030303030300a000000180a0000010a0000025001010101010100c0000201fbdb1b0404040404040404040404040404040404040404040404040404040404040404000110404040404040404040404040404040400100c0000201fbdb1b0404040404040404040404040404040404040404040404040404040404040404011040404040404040404040404040404040010100c00002010100c0000201fbef1b
             Watch 080a010468323a3101104040404040404040404040404040404010d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d00101020120c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c00304010203016d01
             HostRanges 0901010a000001010a000009
+            Services 0a01012050505050505050505050505050505050505050505050505050505050505050500101203030303030303030303030303030303030303030303030303030303030303030010a00000501037765620100fb901f0000000050010120505050505050505050505050505050505050505050505050505050505050505020c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c00100c0000201fbdb1b0404040404040404040404040404040404040404040404040404040404040404012030303030303030303030303030303030303030303030303030303030303030300a000000180a0000010a00000201010101010101
+            Secrets 0b01205e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e02205e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e000107205f5f5f5f5f5f5f5f5f5f5f5f5f5f5f5f5f5f5f5f5f5f5f5f5f5f5f5f5f5f5f5f010165
         "#]],
     );
 }

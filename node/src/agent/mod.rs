@@ -53,6 +53,7 @@ use actix::{Actor, Addr, AsyncContext as _, Context, Handler};
 use berth_metrics::node::NodeMetrics;
 use berth_metrics::vm::VmMetrics;
 use berth_model::assignment::{Assignment, Want};
+use berth_model::secret::Deliveries;
 use berth_model::{ContainerId, DatastoreId, Epoch, Fact};
 use berth_node_datastore::ReachedReader;
 use berth_node_hypervisor::Hypervisor;
@@ -94,6 +95,8 @@ pub struct Agent {
     /// The assignment (list of VMs to run) received in the current session with the leader. `None`
     /// until the first one arrives.
     assignment: Option<Arc<Assignment>>,
+    /// The secrets and configs of the assignment. They are never written to a file.
+    secrets: Deliveries,
     local: BTreeMap<ContainerId, LocalVm>,
     runs: BTreeMap<ContainerId, VmHandle>,
     /// The exit that was reported for each ended run, kept so that it can be reported again.
@@ -144,6 +147,7 @@ impl Agent {
                 session: None,
                 facts,
                 assignment: None,
+                secrets: Deliveries::new(),
                 local: BTreeMap::new(),
                 runs: BTreeMap::new(),
                 exit_facts: BTreeMap::new(),
@@ -268,6 +272,7 @@ impl Agent {
         if order.epoch != handle.settings().epoch {
             return;
         }
+        handle.provide_secrets(&self.secrets);
         handle.migrate(self.migration(order));
         if !matches!(order.want, Want::Receive { .. } | Want::Discard) {
             handle.set_is_ours(true);
@@ -374,6 +379,7 @@ impl Handler<Posted<AgentOrders>> for Agent {
     fn handle(&mut self, posted: Posted<AgentOrders>, context: &mut Self::Context) {
         match posted.take() {
             AgentOrders::SessionLost => self.assignment = None,
+            AgentOrders::Secrets(secrets) => self.secrets = secrets,
             AgentOrders::AnswerRoll => {
                 self.assignment = None;
                 self.roll_call_pending = true;

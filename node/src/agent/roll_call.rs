@@ -9,7 +9,7 @@ use super::Agent;
 use crate::assignment_diff::LocalVm;
 use crate::vm::migration::RunOwner;
 use crate::vm::{VmHandle, VmPhase};
-use berth_model::{DatastoreId, Fact, FoundVm};
+use berth_model::{DatastoreId, Fact, FoundVm, Health};
 
 impl Agent {
     /// If a restored cell's roll call is pending, queues the report of all runs on this host.
@@ -28,6 +28,11 @@ impl Agent {
         let found: Option<Vec<Fact>> = self.runs.values().map(|run| self.found(run)).collect();
         let Some(mut facts) = found else { return };
         self.unsent.append(&mut facts);
+        // A run reports only changes of its health, and the restored cell may have missed the last.
+        for run in self.runs.values().filter(|run| run.health().health != Health::Starting) {
+            let (container, epoch) = (run.settings().container, run.settings().epoch);
+            self.unsent.push(Fact::VmChecked { container, epoch, health: run.health().health });
+        }
         self.unsent.push(Fact::RollAnswered);
         self.roll_call_pending = false;
     }

@@ -90,6 +90,16 @@ impl Session {
                     self.dependencies.networks.block_hosts(*update);
                 }
             }
+            FromScheduler::Services(update) => {
+                if matches!(self.state, SessionState::Registered { .. }) {
+                    self.dependencies.networks.update_services(*update);
+                }
+            }
+            FromScheduler::Secrets(update) => {
+                if matches!(self.state, SessionState::Registered { .. }) {
+                    self.pending_orders.update_secrets(*update);
+                }
+            }
             FromScheduler::Directory(update) => {
                 if matches!(self.state, SessionState::Registered { .. }) {
                     self.dependencies.networks.update_directory(*update);

@@ -3,6 +3,7 @@
 use crate::mailbox::Mailbox;
 use actix::Message;
 use berth_model::Assignment;
+use berth_model::secret::{Deliveries, SecretsUpdate};
 use std::sync::Arc;
 
 /// A message from the session to the agent.
@@ -17,34 +18,45 @@ pub enum AgentOrders {
     /// The leader does not know this host's runs. The agent must report all of them and change
     /// nothing.
     AnswerRoll,
+    /// All secrets and configs that the next assignment needs.
+    Secrets(Deliveries),
 }
 
-/// The latest message for the agent, if it could not be delivered because the agent's mailbox was
+/// The latest messages for the agent, if they could not be delivered because the agent's mailbox was
 /// full.
 #[derive(Debug, Default)]
-pub(super) struct PendingOrders(Option<AgentOrders>);
+pub(super) struct PendingOrders {
+    orders: Option<AgentOrders>,
+    secrets: Deliveries,
+    /// Whether the agent lacks `secrets`. They precede the next assignment.
+    has_new_secrets: bool,
+}
 
 impl PendingOrders {
     /// Sends orders to the agent. If its mailbox is full, they are retried at the next heartbeat,
     /// and newer orders replace them.
-    pub fn send(&mut self, agent: &Mailbox<AgentOrders>, orders: AgentOrders) {
-        let missed_first = match &self.0 {
-            Some(AgentOrders::Obey { first, .. }) => *first,
-            Some(AgentOrders::SessionLost | AgentOrders::AnswerRoll) | None => false,
-        };
-        self.0 = Some(match orders {
-            AgentOrders::Obey { assignment, first } => {
-                AgentOrders::Obey { assignment, first: first || missed_first }
-            }
-            AgentOrders::SessionLost => AgentOrders::SessionLost,
-            AgentOrders::AnswerRoll => AgentOrders::AnswerRoll,
-        });
+    pub fn send(&mut self, agent: &Mailbox<AgentOrders>, mut orders: AgentOrders) {
+        if let AgentOrders::Obey { first, .. } = &mut orders {
+            *first |= matches!(self.orders, Some(AgentOrders::Obey { first: true, .. }));
+        }
+        self.orders = Some(orders);
         self.retry(agent);
     }
 
+    pub fn update_secrets(&mut self, update: SecretsUpdate) {
+        update.apply(&mut self.secrets);
+        self.has_new_secrets = true;
+    }
+
     pub fn retry(&mut self, agent: &Mailbox<AgentOrders>) {
-        if self.0.as_ref().is_some_and(|orders| agent.post(orders.clone())) {
-            self.0 = None;
+        if self.has_new_secrets && matches!(self.orders, Some(AgentOrders::Obey { .. })) {
+            if !agent.post(AgentOrders::Secrets(self.secrets.clone())) {
+                return;
+            }
+            self.has_new_secrets = false;
+        }
+        if self.orders.as_ref().is_some_and(|orders| agent.post(orders.clone())) {
+            self.orders = None;
         }
     }
 }

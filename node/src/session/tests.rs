@@ -298,7 +298,7 @@ async fn assignments_are_applied_and_acknowledged_unless_outdated() {
             AgentOrders::Obey { assignment, first } => {
                 assert_eq!((assignment.as_ref(), first), (expected, is_first));
             }
-            AgentOrders::SessionLost | AgentOrders::AnswerRoll => {
+            AgentOrders::SessionLost | AgentOrders::AnswerRoll | AgentOrders::Secrets(_) => {
                 panic!("the session must stay open, without a roll call")
             }
         }

@@ -7,6 +7,7 @@ use berth_model::guest::{
     BASE_SERIAL, DELTA_SERIAL, GuestNetwork, GuestNic, GuestNics, GuestSpec, ProcessSpec, Stdio,
 };
 use berth_model::network::NameServers;
+use berth_model::volume::Mount;
 use berth_model::{Attachments, Bytes, Confinement, Network};
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -33,12 +34,21 @@ pub fn guest_spec(settings: &VmSettings, log_limit: Bytes) -> GuestSpec {
         },
         extra_hosts: spec.extra_hosts.clone(),
         limits: spec.limits(),
-        volumes: spec.volumes.clone(),
+        volumes: mounts(settings),
         shm_size: spec.shm_size,
         confinement: confinement(spec),
         health: spec.health.as_deref().cloned(),
         log_credit: log_limit.0,
     }
+}
+
+/// Returns the guest's mounts. An inspection of a stopped container gets no secrets or configs.
+pub fn mounts(settings: &VmSettings) -> Vec<String> {
+    let mut mounts = settings.order.spec.volumes.clone();
+    if settings.visits.is_some() {
+        mounts.retain(|text| !matches!(Mount::read(text), Mount::Secret(_)));
+    }
+    mounts
 }
 
 /// Bounds the write cache of a guest with a write limit. Otherwise the flush at a stop or snapshot

@@ -97,6 +97,8 @@ pub(super) struct RunOrders {
     /// Whether the cell assigns the run to this host. `None` until an assignment from the leader
     /// has settled that.
     pub is_ours: Option<bool>,
+    /// The run's secrets and configs. `None` until an assignment has provided them.
+    pub secrets: Option<berth_model::secret::Deliveries>,
     pub stop: Option<StopOrder>,
     pub kill: bool,
 }

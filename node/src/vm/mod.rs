@@ -17,6 +17,7 @@
 //! | `host_shutdown` | flushes the VMs that are left after their node has stopped |
 //! | `disk_claim` | disk claims between hosts |
 //! | `guest_spec` | builds the guest agent's spec from the order |
+//! | `secrets` | the data of the run's secrets and configs, in memory only |
 //! | `dhcp_leases` | DHCP leases on external networks |
 //! | `migration` | live migration to another host |
 //! | `translation` | converts external input into lifecycle events |
@@ -42,6 +43,7 @@ mod host_shutdown;
 pub mod lifecycle;
 pub mod migration;
 mod records;
+mod secrets;
 mod translation;
 
 pub use disk_claim::{InspectionMarker, REFRESH_INTERVAL};

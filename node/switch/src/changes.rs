@@ -7,6 +7,7 @@
 
 use super::state::{Configuration, NetworkState, NetworkStateChange};
 use berth_model::Generation;
+use berth_model::service::{ServiceDirectory, ServiceDirectoryUpdate};
 use berth_wire::codec;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -16,9 +17,15 @@ use std::collections::BTreeMap;
 const BATCH_BYTES: usize = 4 << 20;
 
 impl NetworkState {
-    /// Returns the changes that turn `held` into this state. The result is empty if they are equal.
+    /// Returns the changes that turn `held` into this state, apart from the services. The result is
+    /// empty if nothing else differs.
     pub fn changes_since(&self, held: &Configuration) -> Vec<NetworkStateChange> {
         self.split_changes(held, BATCH_BYTES)
+    }
+
+    /// Returns the updates that turn the service directory `held` into this state's directory.
+    pub(crate) fn services_since(&self, held: &ServiceDirectory) -> Vec<ServiceDirectoryUpdate> {
+        split_services(held, &self.services, BATCH_BYTES)
     }
 
     pub fn change(&mut self, change: NetworkStateChange) {
@@ -37,7 +44,9 @@ impl NetworkState {
 
     fn split_changes(&self, held: &Configuration, batch_bytes: usize) -> Vec<NetworkStateChange> {
         let before = &*held.state;
-        if self == before {
+        if (&self.cables, &self.directory) == (&before.cables, &before.directory)
+            && self.empty_change(held.generation) == before.empty_change(held.generation)
+        {
             return Vec::new();
         }
         let mut batches = ChangeBatches {
@@ -139,6 +148,49 @@ impl ChangeBatches<'_> {
     }
 }
 
+fn split_services(
+    before: &ServiceDirectory,
+    now: &ServiceDirectory,
+    batch_bytes: usize,
+) -> Vec<ServiceDirectoryUpdate> {
+    let mut batches = ServiceBatches { updates: Vec::new(), bytes: 0, batch_bytes };
+    // Send the backends first, so that a new port does not open without them.
+    batches.add(&before.backends, &now.backends, |update| &mut update.backends);
+    batches.add(&before.frontends, &now.frontends, |update| &mut update.frontends);
+    batches.updates
+}
+
+/// Splits the changes of a service directory into messages of bounded size.
+struct ServiceBatches {
+    updates: Vec<ServiceDirectoryUpdate>,
+    /// Encoded size of the entries in the last update.
+    bytes: usize,
+    batch_bytes: usize,
+}
+
+impl ServiceBatches {
+    /// Adds the differences of two maps. Removals come last, so that a service keeps its old
+    /// backends until it has the new ones.
+    fn add<K: Copy + Ord + Serialize, V: Clone + PartialEq + Serialize>(
+        &mut self,
+        before: &BTreeMap<K, V>,
+        now: &BTreeMap<K, V>,
+        field: impl Fn(&mut ServiceDirectoryUpdate) -> &mut Vec<(K, Option<V>)>,
+    ) {
+        let changed = new_in(before, now).map(|(key, value)| (*key, Some(value.clone())));
+        let removed = before.keys().filter(|key| !now.contains_key(key)).map(|key| (*key, None));
+        for entry in changed.chain(removed) {
+            let bytes = codec::encode(&entry).len();
+            if self.updates.is_empty() || self.bytes + bytes > self.batch_bytes {
+                self.updates.push(ServiceDirectoryUpdate::default());
+                self.bytes = 0;
+            }
+            self.bytes += bytes;
+            field(self.updates.last_mut().expect("there is an open update")).push(entry);
+        }
+    }
+}
+
 fn new_in<'a, K: Ord, V: PartialEq>(
     before: &'a BTreeMap<K, V>,
     now: &'a BTreeMap<K, V>,
@@ -149,6 +201,7 @@ fn new_in<'a, K: Ord, V: PartialEq>(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fabric::services::tests::{backend, directory};
     use crate::state::NicSocketSpec;
     use berth_model::network::{HostAddresses, Neighbour, SwitchAddress};
     use berth_model::{ContainerId, HostId, NetworkId};
@@ -216,6 +269,25 @@ mod tests {
                 state.change(change);
             }
             prop_assert_eq!(state, now);
+        }
+
+        #[test]
+        fn service_updates_applied_in_order_yield_new_directory(
+            before in entries(),
+            now in entries(),
+            batch_bytes in 1_usize..600,
+        ) {
+            let [mut held, now] = [before, now].map(|tasks| match tasks.is_empty() {
+                true => ServiceDirectory::default(),
+                false => directory(tasks.iter().map(|(last, host)| backend(*last, *host))),
+            });
+            let updates = split_services(&held, &now, batch_bytes);
+            prop_assert_eq!(updates.is_empty(), held == now);
+            for update in updates {
+                prop_assert!(codec::encode(&update).len() < batch_bytes + 200);
+                held.update(update);
+            }
+            prop_assert_eq!(held, now);
         }
     }
 

@@ -351,6 +351,9 @@ impl Datapath {
                     && let Some(gateway) = gateway()
                     && let Some(packet) = fabric::packet(&accepted.frame)
                 {
+                    if gateway.is_collision(&host, accepted.network, packet) {
+                        return self.count_drop(DropReason::Address);
+                    }
                     gateway.record_return_path(&host, accepted.network, packet);
                 }
                 if !accepted.is_broadcast() {

@@ -9,11 +9,13 @@
 
 mod frames;
 mod headers;
+mod kept_routes;
 mod migrating;
 mod neighbours;
 mod nic_policy;
 pub mod packet_filter;
 pub mod rate;
+pub mod services;
 
 pub use frames::{framed, packet, slot, tagged, untag};
 pub use migrating::MigrationRole;
@@ -22,6 +24,7 @@ pub use nic_policy::NicPolicy;
 use super::state::{NetworkState, NicSocketSpec};
 use berth_model::NetworkId;
 use berth_model::network::{GATEWAY_MAC, Network, Nic, SwitchAddress};
+use services::Services;
 use smoltcp::wire::{EthernetFrame, EthernetProtocol};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -49,6 +52,8 @@ pub struct Fabric {
     /// The NICs of standby and departed VMs, by network and MAC. They are in no other table of
     /// receivers.
     migrating_nics: BTreeMap<(NetworkId, [u8; 6]), (FrameRoute, MigrationRole)>,
+    services: Arc<Services>,
+    kept_routes: BTreeMap<(NetworkId, Ipv4Addr), SwitchAddress>,
 }
 
 /// The route to one local or remote NIC, and that NIC's MAC.
@@ -130,6 +135,13 @@ impl Fabric {
             let port = FabricPort { route: FrameRoute::Host(target.at), mac: target.mac };
             ports.insert((target.network, target.address), port);
         }
+        for backend in state.services.backends.values().filter(|it| elsewhere(&it.at)) {
+            for nic in &backend.nics {
+                let port = FabricPort { route: FrameRoute::Host(backend.at), mac: nic.mac };
+                ports.insert((nic.network, nic.address), port);
+            }
+        }
+        let services = Arc::new(Services::new(&state, own));
         let known = &state.directory.networks;
         // Remote containers on external networks are reached through the uplink, not through the
         // tunnel to their hosts.
@@ -145,7 +157,11 @@ impl Fabric {
         let (mut policies, mut vms_by_nic) = (BTreeMap::new(), BTreeMap::new());
         let mut external_nics: BTreeMap<String, BTreeMap<_, _>> = BTreeMap::new();
         for (socket_id, nic_socket) in &state.cables {
-            let socket_policies = NicPolicy::all(nic_socket, |nic| network_of(&state, nic));
+            let mut socket_policies = NicPolicy::all(nic_socket, |nic| network_of(&state, nic));
+            let service = services.of_local_task(nic_socket.container);
+            if let Some(frontend) = service.and_then(|id| state.services.frontends.get(&id)) {
+                socket_policies.values_mut().for_each(|policy| policy.add_service_ports(frontend));
+            }
             let number = home(&state, nic_socket).map_or(0, |network| network.number);
             for nic in &nic_socket.nics {
                 let route = FrameRoute::NicSocket { socket_id: socket_id.clone(), slot: nic.slot };
@@ -185,7 +201,13 @@ impl Fabric {
             vms_by_nic,
             roles,
             migrating_nics,
+            services,
+            kept_routes: BTreeMap::new(),
         }
+    }
+
+    pub fn services(&self) -> &Arc<Services> {
+        &self.services
     }
 
     pub fn state(&self) -> &Arc<NetworkState> {
@@ -203,12 +225,14 @@ impl Fabric {
     }
 
     /// Returns the hosts that this switch exchanges frames with: all other hosts in the cluster,
-    /// because every host serves every published port, and all hosts that share a network with this
-    /// host.
+    /// because every host serves every published port, all hosts that share a network with this
+    /// host, and the hosts of backends and of kept routes.
     pub fn hosts(&self) -> BTreeSet<SwitchAddress> {
         let directory = &self.state.directory;
         let neighbours = directory.neighbours.values().map(|neighbour| neighbour.at);
-        let others = directory.hosts.values().copied().chain(neighbours);
+        let backends = self.state.services.backends.values().map(|backend| backend.at);
+        let listed = directory.hosts.values().chain(self.kept_routes.values()).copied();
+        let others = listed.chain(neighbours).chain(backends);
         others.filter(|at| Some(*at) != self.own).collect()
     }
 
@@ -431,7 +455,7 @@ impl Fabric {
 
     /// Returns the route and MAC for the IP address `to`. Local NICs take precedence, even if the
     /// cell's network directory does not list them yet. Remote members of the network come next,
-    /// then remote containers behind published ports.
+    /// then remote backends and containers behind published ports.
     pub fn route_to(&self, network: NetworkId, to: Ipv4Addr) -> Option<(FrameRoute, [u8; 6])> {
         self.ports.get(&(network, to)).map(|port| (port.route.clone(), port.mac))
     }
@@ -452,7 +476,8 @@ impl Fabric {
     /// Builds the reply to a NIC's ARP request.
     fn resolve(&self, nic: &Nic, packet: &[u8]) -> Result<Vec<u8>, DropReason> {
         let wanted = frames::arp_request_target(nic, packet)?;
-        let mac = self.mac_of(nic, wanted).ok_or(DropReason::Receiver)?;
+        let of_service = || self.services.at(nic.network, wanted).map(|_| GATEWAY_MAC);
+        let mac = self.mac_of(nic, wanted).or_else(of_service).ok_or(DropReason::Receiver)?;
         Ok(frames::arp_reply(nic, wanted, mac))
     }
 

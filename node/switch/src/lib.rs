@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! node ─ NetworkState ─► fabric: forwarding decisions      DNS: queries from guests
-//!                          │                               gateway: egress, published ports
+//!                          │                               gateway: egress, ports, services
 //! VMs ────── driver ─► datapath ─► local VMs, or the tunnel to the switches of other hosts
 //! external ─ uplinks ──┘
 //! ```
@@ -39,6 +39,7 @@ pub use state::{
     ToSwitch, hello,
 };
 
+use berth_model::service::ServiceDirectory;
 use berth_node_base::control::{self, ControlError, ControlLink};
 use berth_node_base::error_chain::with_causes;
 use berth_node_base::nic::{nic_socket_directory, tap_name};
@@ -71,6 +72,8 @@ const SOCKET: &str = "switch.sock";
 pub const SSH_PORT: u16 = 22;
 /// The kernel's maximum length of an interface name, in bytes.
 const INTERFACE_NAME_MAX: usize = 15;
+/// Interval at which the routes that only open connections need are checked for use.
+const KEPT_ROUTES_PERIOD: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -213,6 +216,8 @@ pub async fn run(options: Options, shutdown: impl Future<Output = ()>) -> Result
         Task::spawn(migration::serve(migration_listener, Arc::clone(&switch.datapath), rebuilds));
     let mut migration_clock = tokio::time::interval(migration::TICK);
     migration_clock.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut route_clock = tokio::time::interval(KEPT_ROUTES_PERIOD);
+    route_clock.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let generation = switch.state_file.current().generation.0;
     tracing::info!(generation, "switch started with its saved state");
     tokio::pin!(shutdown);
@@ -235,6 +240,11 @@ pub async fn run(options: Options, shutdown: impl Future<Output = ()>) -> Result
             }
             _ = migration_clock.tick(), if !switch.datapath.migrations.is_empty() => {
                 if switch.datapath.migrations.tick(&switch.state_file.current().state) {
+                    switch.apply_state();
+                }
+            }
+            _ = route_clock.tick(), if !switch.datapath.fabric().kept_routes().is_empty() => {
+                if switch.gateway.has_unused_routes() {
                     switch.apply_state();
                 }
             }
@@ -297,6 +307,7 @@ impl Switch {
             vxlan: address.zip(vxlan).map(SocketAddr::from),
             own_ports: options.own_ports.clone(),
             publish_namespace: options.publish_namespace.clone(),
+            has_services: true,
         };
         let dhcp_leases = DhcpLeases::new(uplinks);
         let mut switch =
@@ -308,7 +319,8 @@ impl Switch {
     /// Applies the stored network state to all components.
     fn apply_state(&mut self) {
         let (state, migrations) = (self.state_file.current().state, &self.datapath.migrations);
-        let fabric = migrations.fabric(&state, self.info.switch, &self.datapath.fabric());
+        let mut fabric = migrations.fabric(&state, self.info.switch, &self.datapath.fabric());
+        self.gateway.keep_routes(&mut fabric);
         if let Some(tunnel) = &self.tunnel {
             tunnel.set_peers(fabric.hosts().into_iter().chain(migrations.peers()).collect());
         }
@@ -342,6 +354,12 @@ impl Switch {
                 }
                 Err(reason) => FromSwitch::Refused { reason },
             },
+            ToSwitch::ListServices => return self.service_messages(),
+            ToSwitch::ChangeServices(update) => {
+                self.state_file.apply_services(*update);
+                self.apply_state();
+                self.count()
+            }
             ToSwitch::Lease { word: socket_id, slot } => {
                 self.dhcp_leases.answer(&self.datapath.fabric(), socket_id, slot)
             }
@@ -353,6 +371,13 @@ impl Switch {
         let Configuration { generation, state } = self.state_file.current();
         let parts = state.changes_since(&Configuration::default());
         let parts = parts.into_iter().map(|part| FromSwitch::Told(Box::new(part)));
+        parts.chain([FromSwitch::Holds(generation)]).collect()
+    }
+
+    fn service_messages(&self) -> Vec<FromSwitch> {
+        let Configuration { generation, state } = self.state_file.current();
+        let parts = state.services_since(&ServiceDirectory::default());
+        let parts = parts.into_iter().map(|part| FromSwitch::Services(Box::new(part)));
         parts.chain([FromSwitch::Holds(generation)]).collect()
     }
 

@@ -1,5 +1,6 @@
 //! The node's client for the switch, which keeps the switch's network state up to date.
 
+use super::state::SERVICES_PROTOCOL;
 use super::{Configuration, FromSwitch, NetworkState, SwitchInfo, ToSwitch, hello, socket};
 use berth_metrics::node::NodeMetrics;
 use berth_model::Generation;
@@ -7,6 +8,7 @@ use berth_model::guest::GuestLease;
 use berth_model::network::SwitchAddress;
 use berth_node_base::control::{ControlError, ControlLink};
 use berth_node_base::error_chain::with_causes;
+use berth_wire::hello::Hello;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -57,6 +59,8 @@ struct SwitchClient {
     metrics: NodeMetrics,
     /// The last logged connection error, kept to avoid logging it repeatedly.
     last_error: Option<String>,
+    /// Whether the connected switch accepts the messages for services.
+    has_services: bool,
 }
 
 /// Keeps the switch in sync with the desired network state, and publishes the switch's status.
@@ -77,6 +81,7 @@ pub async fn run_switch_client(
         pending_leases: Vec::new(),
         metrics,
         last_error: None,
+        has_services: false,
     };
     let mut clock = interval(PERIOD);
     loop {
@@ -102,12 +107,24 @@ impl SwitchClient {
         self.pending_leases.retain(|request| !request.answer.is_closed());
     }
 
+    /// Connects with the newest protocol version that the switch supports. A link does not reveal
+    /// the agreed version, so each attempt offers only one.
+    async fn connect(&mut self, path: &Path) -> Result<ControlLink, ControlError> {
+        let only = |version| Hello { protocol_min: version, protocol_max: version, ..hello() };
+        let connected = ControlLink::connect(path, &only(SERVICES_PROTOCOL)).await;
+        self.has_services = connected.is_ok();
+        if matches!(connected, Err(ControlError::Hello(_))) {
+            return ControlLink::connect(path, &only(hello().protocol_min)).await;
+        }
+        connected
+    }
+
     async fn run_connection(
         &mut self,
         path: &Path,
         clock: &mut Interval,
     ) -> Result<(), ControlError> {
-        let mut link = ControlLink::connect(path, &hello()).await?;
+        let mut link = self.connect(path).await?;
         tracing::info!("connected to the switch");
         self.metrics.switch_connected.set(1);
         self.last_error = None;
@@ -143,6 +160,13 @@ impl SwitchClient {
         current: &Configuration,
         state: Arc<NetworkState>,
     ) -> Result<Option<Configuration>, ControlError> {
+        // Send the services first, so that a backend that has migrated away has its new location
+        // before its network is removed.
+        if self.has_services && !Arc::ptr_eq(&state.services, &current.state.services) {
+            for update in state.services_since(&current.state.services) {
+                self.apply_response(link.ask(&ToSwitch::ChangeServices(Box::new(update))).await?);
+            }
+        }
         let mut generation = current.generation;
         for change in state.changes_since(current) {
             generation = change.generation;
@@ -155,7 +179,8 @@ impl SwitchClient {
                 | FromSwitch::Told(_)
                 | FromSwitch::Holds(_)
                 | FromSwitch::Reached(_)
-                | FromSwitch::Leased { .. }) => self.apply_response(answer),
+                | FromSwitch::Leased { .. }
+                | FromSwitch::Services(_)) => self.apply_response(answer),
             }
         }
         self.status.send_modify(|status| status.uses = Some(Arc::clone(&state)));
@@ -165,27 +190,44 @@ impl SwitchClient {
     /// Fetches the switch's current state and generation.
     async fn poll_status(&self, link: &mut ControlLink) -> Result<Configuration, ControlError> {
         let mut state = NetworkState::default();
-        let mut answer: FromSwitch = link.ask(&ToSwitch::Tell).await?;
-        let generation = loop {
+        let Some(generation) = self.fetch(link, ToSwitch::Tell, &mut state).await? else {
+            return Ok(Configuration::default());
+        };
+        if self.has_services {
+            self.fetch(link, ToSwitch::ListServices, &mut state).await?;
+        }
+        self.record_generation(generation);
+        let state = Arc::new(state);
+        self.status.send_modify(|status| status.uses = Some(Arc::clone(&state)));
+        Ok(Configuration { generation, state })
+    }
+
+    /// Adds the parts of the response to `state`, and returns the switch's generation. Returns
+    /// `None` after an unexpected response.
+    async fn fetch(
+        &self,
+        link: &mut ControlLink,
+        request: ToSwitch,
+        state: &mut NetworkState,
+    ) -> Result<Option<Generation>, ControlError> {
+        let mut answer: FromSwitch = link.ask(&request).await?;
+        loop {
             match answer {
                 FromSwitch::Told(part) => state.change(*part),
-                FromSwitch::Holds(generation) => break generation,
+                FromSwitch::Services(part) => Arc::make_mut(&mut state.services).update(*part),
+                FromSwitch::Holds(generation) => return Ok(Some(generation)),
                 FromSwitch::Kept { .. }
                 | FromSwitch::Refused { .. }
                 | FromSwitch::Reached(_)
                 | FromSwitch::Leased { .. } => {
                     self.apply_response(answer);
-                    return Ok(Configuration::default());
+                    return Ok(None);
                 }
             }
             let next = tokio::time::timeout(RESPONSE_TIMEOUT, link.receive()).await;
             let next = next.map_err(|_| ControlError::TimedOut("send its full state"))?;
             answer = next?.ok_or(ControlError::ClosedEarly)?;
-        };
-        self.record_generation(generation);
-        let state = Arc::new(state);
-        self.status.send_modify(|status| status.uses = Some(Arc::clone(&state)));
-        Ok(Configuration { generation, state })
+        }
     }
 
     /// Polls the switch for the DHCP leases that callers are waiting for.
@@ -204,7 +246,8 @@ impl SwitchClient {
                 | FromSwitch::Told(_)
                 | FromSwitch::Holds(_)
                 | FromSwitch::Kept { .. }
-                | FromSwitch::Reached(_) => at += 1,
+                | FromSwitch::Reached(_)
+                | FromSwitch::Services(_) => at += 1,
             }
         }
         Ok(())
@@ -226,11 +269,12 @@ impl SwitchClient {
                 tracing::warn!(reason, "the switch rejected a request")
             }
             FromSwitch::Reached(introduction) => {
+                let introduction = SwitchInfo { has_services: self.has_services, ..introduction };
                 self.status.send_modify(|status| status.introduction = Some(introduction));
             }
             // Ignore state chunks and DHCP leases here, because they are expected only in response
             // to specific requests.
-            FromSwitch::Told(_) | FromSwitch::Leased { .. } => {}
+            FromSwitch::Told(_) | FromSwitch::Services(_) | FromSwitch::Leased { .. } => {}
         }
     }
 

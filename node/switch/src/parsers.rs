@@ -2,6 +2,7 @@
 
 use super::dns::DnsServer;
 use super::fabric::packet_filter::PacketFilter;
+use super::fabric::services::tests::{VIRTUAL_IP, backend, directory as service_directory};
 use super::fabric::{DropReason, Fabric, framed, tagged};
 use super::state::{NetworkState, NicSocketSpec};
 use berth_fuzz::Fuzz;
@@ -23,7 +24,8 @@ const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
 const OWN: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 2);
 const OTHER: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 3);
 
-/// One container with a NIC on each of two internal networks, and a neighbour `web` on both.
+/// One container with a NIC on each of two internal networks, and a neighbour `web` on both. The
+/// service `api` is on the first network.
 fn state() -> NetworkState {
     let at = SwitchAddress { address: ([192, 0, 2, 1], 7950).into(), key: [1; 32] };
     let mut directory = Directory::default();
@@ -75,7 +77,12 @@ fn state() -> NetworkState {
     }
     let container = ContainerId::from_bytes([1; 32]);
     let nic_socket = NicSocketSpec { container, nics, dns: Vec::new(), ports: Vec::new() };
+    let mut services = service_directory([backend(3, 2)]);
+    for frontend in services.frontends.values_mut() {
+        frontend.addresses[0].network = NetworkId::from_bytes([0; 32]);
+    }
     NetworkState {
+        services: Arc::new(services),
         cables: [(SOCKET_ID.to_owned(), nic_socket)].into(),
         directory,
         way_out: true,
@@ -118,7 +125,8 @@ fn arbitrary_guest_frames_do_not_panic() {
     let fabric = Fabric::new(Arc::new(state()), None);
     let policy = fabric.nic_policy(SOCKET_ID, 0).unwrap();
     let mut filter = PacketFilter::default();
-    let seeds = [tagged(&unicast, 2), unicast, outward, question(OWN, GATEWAY), solicitation];
+    let [for_gateway, for_service] = [GATEWAY, VIRTUAL_IP].map(|wanted| question(OWN, wanted));
+    let seeds = [tagged(&unicast, 2), unicast, outward, for_gateway, for_service, solicitation];
     Fuzz::new(seeds).run(|input| {
         let mut frame = input.to_vec();
         let _passes = filter.filter_ingress(policy, &mut frame, Duration::ZERO);
@@ -186,6 +194,8 @@ fn arbitrary_dns_queries_do_not_panic() {
         question(&["web"], 1),
         question(&["WEB", "back-2"], 28),
         question(&["3", "0", "0", "10", "in-addr", "arpa"], 12),
+        question(&["tasks", "api"], 1),
+        question(&["100", "0", "0", "10", "in-addr", "arpa"], 12),
         question(&["example", "com"], 1),
     ];
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();

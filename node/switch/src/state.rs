@@ -2,6 +2,7 @@
 
 use berth_model::guest::GuestLease;
 use berth_model::network::{Directory, DirectoryUpdate, Nic, PublishedPort, Subnet, SwitchAddress};
+use berth_model::service::{ServiceDirectory, ServiceDirectoryUpdate};
 use berth_model::{ContainerId, Generation};
 use berth_wire::hello::Hello;
 use serde::{Deserialize, Serialize};
@@ -9,6 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
+
+/// The first protocol version that has the messages for services.
+pub const SERVICES_PROTOCOL: u16 = 3;
 
 /// The network configuration that the node sends to its switch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,6 +29,9 @@ pub struct NetworkState {
     pub own_ports: BTreeSet<u16>,
     /// Subnets that guests may not reach.
     pub closed_subnets: BTreeSet<Subnet>,
+    /// Sent and stored separately, so that the encoding of the other fields stays as released.
+    #[serde(skip)]
+    pub services: Arc<ServiceDirectory>,
 }
 
 /// One VM's connection to the switch, with all of its NICs.
@@ -79,6 +86,12 @@ pub enum ToSwitch {
     /// responds immediately with `Leased` or `Refused`. The first request starts the DHCP exchange,
     /// and the caller must repeat it.
     Lease { word: String, slot: u8 },
+    /// Requests the switch's service directory. The response is any number of `Services` messages,
+    /// followed by `Holds`. Requires protocol version 3.
+    ListServices,
+    /// Changes the service directory, and keeps the generation. The response is `Kept`. Requires
+    /// protocol version 3.
+    ChangeServices(Box<ServiceDirectoryUpdate>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -103,6 +116,8 @@ pub enum FromSwitch {
         address: Ipv4Addr,
         lease: GuestLease,
     },
+    /// One part of the switch's service directory, as a change to an empty directory.
+    Services(Box<ServiceDirectoryUpdate>),
 }
 
 /// The details of a switch that its node reports to the cell.
@@ -118,6 +133,9 @@ pub struct SwitchInfo {
     /// Path of the network namespace in which the switch serves published ports, or `None` for the
     /// switch's own namespace. The addresses of that namespace also count as this host's addresses.
     pub publish_namespace: Option<PathBuf>,
+    /// Whether the switch balances services. The node derives this from the protocol version.
+    #[serde(skip)]
+    pub has_services: bool,
 }
 
 /// Frame counters since the switch started, and current gauges.
@@ -139,5 +157,5 @@ pub struct Counts {
 
 /// The handshake message. Protocol version 1 is not accepted, because it has no networks.
 pub fn hello() -> Hello {
-    Hello { protocol_min: 2, protocol_max: 2, ..crate::control::hello() }
+    Hello { protocol_min: 2, protocol_max: SERVICES_PROTOCOL, ..crate::control::hello() }
 }

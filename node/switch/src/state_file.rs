@@ -4,6 +4,7 @@
 //! to survive a restart of the switch, because no VM survives a power loss.
 
 use super::state::{Configuration, NetworkState, NetworkStateChange};
+use berth_model::service::{ServiceDirectory, ServiceDirectoryUpdate};
 use berth_wire::codec;
 use berth_wire::envelope::{self, Format};
 use std::fs;
@@ -15,8 +16,11 @@ use tokio::sync::watch;
 
 const FILE: &str = "network";
 const FORMAT: Format = Format(0x4e03);
-/// File format version. A version 1 file has no networks and is read as an empty state.
-const VERSION: u16 = 2;
+/// File format version. A version 1 file has no networks and is read as an empty state. Version 3
+/// is version 2, followed by the service directory.
+const VERSION: u16 = 3;
+/// A state without services is written in this version, which earlier releases can read.
+const VERSION_WITHOUT_SERVICES: u16 = 2;
 /// Minimum interval between writes of the state file. The network state can be megabytes, and
 /// changes whenever any container in the cluster does.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -64,6 +68,13 @@ impl SwitchStateFile {
         Ok(())
     }
 
+    pub fn apply_services(&self, update: ServiceDirectoryUpdate) {
+        self.current.send_modify(|current| {
+            let state = Arc::make_mut(&mut current.state);
+            Arc::make_mut(&mut state.services).update(update);
+        });
+    }
+
     /// Returns a future that writes each later change to disk. The future completes once `self` is
     /// dropped and the last change is written.
     pub fn write(&self) -> impl Future<Output = ()> + use<> {
@@ -94,11 +105,22 @@ fn read(bytes: &[u8]) -> io::Result<Configuration> {
     if version == 1 {
         return Ok(Configuration::default());
     }
-    codec::decode(payload, bytes.len()).map_err(|error| invalid(error.to_string()))
+    if version == VERSION_WITHOUT_SERVICES {
+        return codec::decode(payload, bytes.len()).map_err(|error| invalid(error.to_string()));
+    }
+    let (mut configuration, services): (Configuration, ServiceDirectory) =
+        codec::decode(payload, bytes.len()).map_err(|error| invalid(error.to_string()))?;
+    Arc::make_mut(&mut configuration.state).services = Arc::new(services);
+    Ok(configuration)
 }
 
 fn store(directory: &Path, configuration: &Configuration) -> io::Result<()> {
-    let sealed = envelope::seal(FORMAT, VERSION, &codec::encode(configuration));
+    let services: &ServiceDirectory = &configuration.state.services;
+    let sealed = if *services == ServiceDirectory::default() {
+        envelope::seal(FORMAT, VERSION_WITHOUT_SERVICES, &codec::encode(configuration))
+    } else {
+        envelope::seal(FORMAT, VERSION, &codec::encode(&(configuration, services)))
+    };
     let temporary = directory.join(format!("{FILE}.new"));
     fs::write(&temporary, &sealed)?;
     fs::rename(&temporary, directory.join(FILE))

@@ -1,11 +1,13 @@
 //! Tests of the whole switch, with real sockets and a real disk.
 
 use super::*;
+use crate::fabric::services::tests::{backend, directory as service_directory};
 use berth_metrics::node::NodeMetrics;
 use berth_model::guest::GuestLease;
 use berth_model::network::{Nic, Rates, mac_of};
 use berth_model::{ContainerId, Generation, NetworkId, Trust};
 use berth_wire::envelope::{self, Format};
+use berth_wire::hello::Hello;
 use futures_util::FutureExt as _;
 use std::net::Ipv4Addr;
 use tokio::net::UnixDatagram;
@@ -145,6 +147,40 @@ fn state_with_vms(numbers: &[u8]) -> NetworkState {
     NetworkState { cables: numbers.iter().copied().map(nic_socket).collect(), ..Default::default() }
 }
 
+/// A state with one VM, and a service without published ports.
+fn state_with_service(backends: &[u8]) -> Arc<NetworkState> {
+    let mut services = service_directory(backends.iter().map(|last| backend(*last, 2)));
+    services.frontends.values_mut().for_each(|frontend| frontend.ports.clear());
+    Arc::new(NetworkState { services: Arc::new(services), ..state_with_vms(&[2]) })
+}
+
+#[actix_rt::test]
+async fn services_reach_the_switch_and_survive_a_restart_of_switch_and_node() {
+    let directory = tempfile::tempdir().unwrap();
+    std::fs::create_dir_all(nic_socket_directory(directory.path())).unwrap();
+    let states = [Arc::default(), state_with_service(&[6, 7]), state_with_service(&[7, 8])];
+    for (round, stored) in states.iter().enumerate() {
+        let running = Running::start(directory.path());
+        drop(connect(directory.path()).await);
+        let metrics = NodeMetrics::register(&berth_metrics::Registry::new()).unwrap();
+        let (want, wanted) = watch::channel(None);
+        let (seen, mut status) = watch::channel(SwitchStatus::default());
+        let (_, leases) = mpsc::unbounded_channel();
+        let client = run_switch_client(directory.path().to_owned(), wanted, seen, leases, metrics);
+        let client = actix_rt::spawn(client);
+        let seen = with_timeout(status.wait_for(|seen| seen.uses.is_some())).await.unwrap().clone();
+        assert_eq!(seen.uses.as_ref(), Some(stored));
+        assert!(seen.introduction.unwrap().has_services);
+        if let Some(next) = states.get(round + 1) {
+            want.send_replace(Some(Arc::clone(next)));
+            with_timeout(status.wait_for(|seen| seen.uses.as_ref() == Some(next))).await.unwrap();
+        }
+        drop(want);
+        with_timeout(client).await.unwrap();
+        running.stop().await;
+    }
+}
+
 #[actix_rt::test]
 async fn acknowledged_state_survives_restart_and_skipped_generations_are_refused() {
     let directory = tempfile::tempdir().unwrap();
@@ -208,11 +244,11 @@ async fn switch_client_sends_desired_network_state_and_reports_applied_state() {
 }
 
 #[actix_rt::test]
-async fn client_polls_switch_until_dhcp_lease_is_granted() {
+async fn client_gets_dhcp_lease_from_older_switch_and_sends_it_no_services() {
     let directory = tempfile::tempdir().unwrap();
     let listener = control::bind(&socket(directory.path())).await.unwrap();
     let metrics = NodeMetrics::register(&berth_metrics::Registry::new()).unwrap();
-    let (_want, wanted) = watch::channel(None);
+    let (_want, wanted) = watch::channel(Some(state_with_service(&[6])));
     let (lease_sender, lease_requests) = mpsc::unbounded_channel();
     let seen = watch::Sender::new(SwitchStatus::default());
     let client =
@@ -221,8 +257,13 @@ async fn client_polls_switch_until_dhcp_lease_is_granted() {
     lease_sender.send(LeaseRequest { word: "2".to_owned(), slot: 1, answer }).ok().unwrap();
     let lease = GuestLease { server: address(1), seconds: 60 };
     let switch = async {
-        let (stream, _) = listener.accept().await.unwrap();
-        let mut link = ControlLink::open(stream, &hello()).await.unwrap();
+        let older = Hello { protocol_max: 2, ..hello() };
+        let mut link = loop {
+            let (stream, _) = listener.accept().await.unwrap();
+            if let Ok(link) = ControlLink::open(stream, &older).await {
+                break link;
+            }
+        };
         let mut polls = 0;
         while let Some(message) = link.receive::<ToSwitch>().await.unwrap() {
             let answer = match message {
@@ -230,6 +271,9 @@ async fn client_polls_switch_until_dhcp_lease_is_granted() {
                 ToSwitch::Introduce => FromSwitch::Reached(SwitchInfo::default()),
                 ToSwitch::Count | ToSwitch::Change(_) => {
                     FromSwitch::Kept { generation: Generation(0), counts: Counts::default() }
+                }
+                ToSwitch::ListServices | ToSwitch::ChangeServices(_) => {
+                    panic!("protocol version 2 has no services")
                 }
                 ToSwitch::Lease { word, slot } => {
                     assert_eq!((word.as_str(), slot), ("2", 1));
@@ -399,6 +443,18 @@ fn version_1_state_file_loads_as_empty_state() {
     std::fs::write(directory.path().join("network"), sealed).unwrap();
     let state_file = SwitchStateFile::load(directory.path()).unwrap();
     assert_eq!(state_file.current(), Configuration::default());
+}
+
+#[test]
+fn version_2_state_file_loads_without_services() {
+    let directory = tempfile::tempdir().unwrap();
+    // Generation 3, no NIC sockets, an empty directory, no closed addresses, egress allowed, the
+    // node's port 22, and no closed subnets.
+    let sealed = envelope::seal(Format(0x4e03), 2, &[3, 0, 0, 0, 0, 0, 0, 0, 1, 1, 22, 0]);
+    std::fs::write(directory.path().join("network"), sealed).unwrap();
+    let state = NetworkState { way_out: true, own_ports: [22].into(), ..NetworkState::default() };
+    let expected = Configuration { generation: Generation(3), state: Arc::new(state) };
+    assert_eq!(SwitchStateFile::load(directory.path()).unwrap().current(), expected);
 }
 
 #[test]

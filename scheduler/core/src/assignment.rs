@@ -2,7 +2,7 @@
 //!
 //! Guarantees: the same fleet gives the same assignment on every replica. Reads only that host's
 //! container VMs and the clients of a stopping file server, which runs until its clients have
-//! stopped.
+//! stopped. A service's task runs until it is drained.
 //!
 //! Does not: track what the node was sent before; the session does.
 
@@ -94,7 +94,7 @@ fn order(fleet: &Fleet, host: HostId, vm: &ContainerVm) -> Option<(ContainerId, 
     let want = match &vm.state {
         VmState::Starting { stop, .. } | VmState::Running { stop, .. } => {
             let run = Box::new(run_order(fleet, host, vm)?);
-            let stop = stop.filter(|_| !fleet.has_stopping_clients(vm));
+            let stop = stop.filter(|_| !fleet.has_stopping_clients(vm) && !fleet.is_draining(vm));
             match &fleet.fence_order(vm).or(stop) {
                 None if vm.is_paused() => Want::Pause(run),
                 None => Want::Run(run),

@@ -7,6 +7,7 @@
 //! | [`planner`] | places many requests, on the leader or where a request arrives |
 //! | [`detection`], [`liveness`] | find hosts that have failed |
 //! | [`mobility`] | chooses migrations for drains and balancing |
+//! | [`services`] | plans the tasks and rollouts of services |
 //! | [`headroom`] | sums the capacity of hosts, and what is left after a failure |
 //! | [`whatif`] | answers capacity questions without changing anything |
 //! | [`assignment`], [`directory`] | compute what each node and switch is sent |
@@ -23,4 +24,5 @@ pub mod liveness;
 pub mod mobility;
 pub mod placement;
 pub mod planner;
+pub mod services;
 pub mod whatif;

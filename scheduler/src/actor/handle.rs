@@ -15,6 +15,7 @@ use super::proposer::decode_answer;
 use super::reader::FleetReader;
 use super::start::SchedulerTasks;
 use super::watchers::Fleets;
+use crate::secret_keys::KeyFile;
 use berth_metrics::scheduler::SchedulerMetrics;
 use berth_model::change::Change;
 use berth_model::command::{Command, CommandBody, Condition, Principal};
@@ -133,6 +134,7 @@ struct SchedulerShared {
     usage: watch::Receiver<Usage>,
     metrics: SchedulerMetrics,
     nodes_address: SocketAddr,
+    key_file: KeyFile,
     /// The scheduler's background tasks, or `None` after shutdown.
     running: Mutex<Option<SchedulerTasks>>,
 }
@@ -148,6 +150,7 @@ pub(super) struct SchedulerParts {
     pub usage: watch::Receiver<Usage>,
     pub metrics: SchedulerMetrics,
     pub nodes_address: SocketAddr,
+    pub key_file: KeyFile,
     pub running: SchedulerTasks,
 }
 
@@ -171,9 +174,15 @@ impl Scheduler {
             usage: parts.usage,
             metrics: parts.metrics,
             nodes_address: parts.nodes_address,
+            key_file: parts.key_file,
             running: Mutex::new(Some(parts.running)),
         };
         Self { shared: Arc::new(shared) }
+    }
+
+    /// Returns the file with the keys that encrypt secrets.
+    pub fn key_file(&self) -> &KeyFile {
+        &self.shared.key_file
     }
 
     /// Commits a command and waits until this replica has applied it. If the outcome is unknown,
@@ -501,6 +510,7 @@ impl Scheduler {
             lookup: self.shared.lookup.clone(),
             usage: self.shared.usage.clone(),
             metrics: metrics.clone(),
+            key_file: self.shared.key_file.clone(),
             nodes_address: *nodes_address,
             running: Mutex::new(None),
         };

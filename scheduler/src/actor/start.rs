@@ -153,6 +153,7 @@ pub async fn start(
         dispatcher: dispatcher.clone(),
         usage_reports,
         silent_after: options.silent_after,
+        key_file: options.key_file.clone(),
     };
     let listener_context = ListenerContext { tls: tls.clone(), session: context };
     let handles = sessions.iter().map(Arbiter::handle).collect();
@@ -212,6 +213,7 @@ pub async fn start(
         usage,
         metrics,
         nodes_address,
+        key_file: options.key_file,
         running,
     };
     Ok(Scheduler::new(parts))

@@ -216,6 +216,8 @@ impl Host {
             | FromScheduler::Schedulers(_)
             | FromScheduler::Directory(_)
             | FromScheduler::HostRanges(_)
+            | FromScheduler::Secrets(_)
+            | FromScheduler::Services(_)
             | FromScheduler::Watch(_) => {}
             FromScheduler::ReportKept { last } => {
                 self.outbox.acknowledge(last);

@@ -41,7 +41,10 @@ def populate(http: httpx.Client, docker: str, busybox: Path) -> dict[str, Any]:
     send("POST", "placements", {"request": {"demand": demand}, "reserve": True})
     send("POST", "rules", {"name": "sample", "rule": {"kind": "apart", "scope": "host"}, "select": SELECT})
     send("PUT", "endpoints/default/volume-schedules/sample", {"every_minutes": 1440, "keep": 7, "select": SELECT})
-    return dict.fromkeys(["container", "volume", "network", "rule", "name"], "sample") | {
+    for kind in ["secrets", "configs"]:
+        send("POST", kind, {"name": "sample", "endpoint": "default", "data_base64": "aGVsbG8="})
+    send("POST", "services", {"name": "sample", "endpoint": "default", "image": "busybox", "command": ["sleep", "600"]} | demand)
+    return dict.fromkeys(["container", "volume", "network", "rule", "name", "service", "secret", "config"], "sample") | {
         "cluster": "default", "endpoint": "default", "label": "default", "host": vm["host"], "datastore": vm["datastore"],
         "store": "default", "image": "busybox", "incident": "1", "migration": "1", "path": "/etc",
         "placement": send("GET", "placements", None)["items"][0]["id"]}

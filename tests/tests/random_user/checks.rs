@@ -15,10 +15,15 @@ const ID_DIGITS: usize = 64;
 const NONE: Value = Value::Null;
 
 /// Polls until the Docker API and `/v1` report the same objects. A difference can be transient,
-/// because restarts and failovers happen between requests.
+/// because restarts, failovers and the steps of services happen between requests.
 pub fn await_agreement(user: &mut User<'_>) {
     wait::until(TIMEOUT, "both APIs agree", || {
         compare_containers(user)?;
+        let docker = user.docker("GET /services", NONE).ok()?;
+        same(
+            rows(array(&docker), |it| it["Spec"]["Name"].clone()),
+            rows(&user.list("/services")?, |it| it["name"].clone()),
+        )?;
         let docker = user.docker("GET /volumes", NONE).ok()?;
         same(
             rows(array(&docker["Volumes"]), |it| json!([it["Name"], it["Mountpoint"]])),
@@ -77,6 +82,12 @@ pub fn delete_everything(user: &mut User<'_>) {
     wait::until(TIMEOUT, "the tenant has deleted everything", || {
         let mut refusals = Vec::new();
         let mut delete = |response: super::user::Response| refusals.push(response.ok().err());
+        // Services come first, because they replace their containers and own some of the rules.
+        for path in ["/services", "/secrets", "/configs"] {
+            for it in array(&user.docker(&format!("GET {path}"), NONE).ok()?) {
+                delete(user.docker(&format!("DELETE {path}/{}", text(&it["ID"])), NONE));
+            }
+        }
         for path in ["/rules", "/placements"] {
             for it in user.list(path)? {
                 delete(user.v1(&format!("DELETE {path}/{}", text(&it["id"])), NONE));
@@ -103,7 +114,8 @@ pub fn delete_everything(user: &mut User<'_>) {
 
 pub fn await_nothing_left(operator: &User<'_>) {
     wait::until(TIMEOUT, "no objects or allocations remain", || {
-        for path in ["/container-vms", "/placements", "/rules", "/volumes", "/images"] {
+        for path in ["/services", "/container-vms", "/placements", "/rules", "/volumes", "/images"]
+        {
             same(operator.list(path)?, Vec::new())?;
         }
         let allocations = [

@@ -9,6 +9,7 @@
 
 mod checks;
 mod operator;
+mod services;
 mod tenant;
 mod user;
 
@@ -47,13 +48,14 @@ fn random_requests_and_faults_keep_apis_consistent_and_leak_nothing() {
         let end = wait::now() + ROUND;
         std::thread::scope(|scope| {
             for user in &mut users {
-                scope.spawn(move || user.act_until(actions_of(user), end));
+                scope.spawn(move || user.act_until(&actions_of(user), end));
             }
         });
         claim(&format!("both APIs agree after round {round}"));
         users[..TENANTS.len()].iter_mut().for_each(checks::await_agreement);
     }
-    let all = tenant::ACTIONS.iter().chain(operator::ACTIONS).map(|action| action.name);
+    let all = [tenant::ACTIONS, services::ACTIONS, operator::ACTIONS].concat();
+    let all = all.iter().map(|action| action.name);
     let (succeeded, others): (Vec<_>, Vec<_>) =
         all.partition(|name| users.iter().any(|user| user.succeeded.contains(name)));
     assert!(succeeded.len() > 2 * others.len(), "these actions never succeeded: {others:?}");
@@ -66,8 +68,11 @@ fn random_requests_and_faults_keep_apis_consistent_and_leak_nothing() {
     checks::assert_no_panic(&cell);
 }
 
-fn actions_of(user: &User<'_>) -> &'static [Action] {
-    if user.tenant.is_some() { tenant::ACTIONS } else { operator::ACTIONS }
+fn actions_of(user: &User<'_>) -> Vec<Action> {
+    match user.tenant {
+        Some(_) => [tenant::ACTIONS, services::ACTIONS].concat(),
+        None => operator::ACTIONS.to_vec(),
+    }
 }
 
 /// Starts a cell with small hosts, so that some requests are refused for lack of capacity and

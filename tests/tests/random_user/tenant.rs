@@ -12,8 +12,8 @@ use super::{CLUSTERS, HOSTS};
 
 pub const CONTAINERS: [&str; 6] = ["c0", "c1", "c2", "c3", "c4", "c5"];
 pub const VOLUMES: [&str; 3] = ["v0", "v1", "shared"];
-const NETWORKS: [&str; 2] = ["n0", "n1"];
-const MIB: u64 = 1024 * 1024;
+pub const NETWORKS: [&str; 2] = ["n0", "n1"];
+pub const MIB: u64 = 1024 * 1024;
 const NONE: Value = Value::Null;
 /// Container commands, in the script language of the simulated hypervisor.
 const SCRIPTS: [&str; 6] = [
@@ -34,9 +34,11 @@ impl Tenant {
     pub fn create(cell: &Cell, name: &'static str) -> Tenant {
         let config = cell.state.path().join(format!("tenant-{name}"));
         let create = ["endpoint", "create", name, "--directory", text(&config)];
-        command_line::ok(cell, 1, &[&create[..], &["--max-containers", "8"]].concat());
+        command_line::ok(cell, 1, &[&create[..], &["--max-containers", "12"]].concat());
         let token = std::fs::read_to_string(config.join("token")).expect("a token file");
-        Docker { config, ..cell.docker(1) }.load(&["busybox"]);
+        let docker = Docker { config, ..cell.docker(1) };
+        docker.load(&["busybox"]);
+        docker.ok(&["swarm", "init"]);
         Tenant { name, token: token.trim().to_owned() }
     }
 }
@@ -171,7 +173,7 @@ fn docker(user: &User<'_>, request: &str) -> bool {
 }
 
 /// Sends a Docker request in which `{}` is replaced by a random entry of `names`.
-fn on(user: &mut User<'_>, names: &[&str], request: &str) -> bool {
+pub fn on(user: &mut User<'_>, names: &[&str], request: &str) -> bool {
     let name = user.pick(names);
     docker(user, &request.replace("{}", name))
 }
@@ -230,7 +232,7 @@ fn demand(user: &mut User<'_>) -> Value {
     demand
 }
 
-fn labels(user: &mut User<'_>) -> Value {
+pub fn labels(user: &mut User<'_>) -> Value {
     let mut labels = json!({"app": user.pick(&["web", "db"])});
     if user.percent(20) {
         labels["berth.cluster"] = user.pick(&CLUSTERS).into();

@@ -22,6 +22,7 @@ const PAUSES: u32 = 4;
 
 /// An action that a simulated user chooses with a probability proportional to `weight`. `run`
 /// returns whether the action's last request succeeded.
+#[derive(Clone, Copy)]
 pub struct Action {
     pub name: &'static str,
     pub weight: u32,

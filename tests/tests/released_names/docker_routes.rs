@@ -16,7 +16,7 @@ fn released_docker_routes_are_still_served() {
     if list::recording().is_some() {
         list::record(KIND, &known_routes().into_iter().filter(is_served).collect());
     }
-    let absent = [("/absent", "GET"), ("/info", "DELETE"), ("/swarm/init", "POST")];
+    let absent = [("/absent", "GET"), ("/info", "DELETE"), ("/plugins", "GET")];
     list::assert_kept(&list::released(KIND), &absent, is_served);
 }
 

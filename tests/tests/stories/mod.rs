@@ -12,6 +12,7 @@ mod networks;
 mod pods;
 mod projects;
 mod running_container;
+mod services;
 mod volumes;
 
 use std::time::Duration;
@@ -26,7 +27,14 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 #[test]
 fn images_and_containers_work_with_stock_docker_client() {
     let cell = || Cell::up_with_defaults("sc", 23000, &["--insecure-registry", "10.83.0.0/16"]);
-    run(cell, &[images::story, running_container::story, engine::story, native_commands::story]);
+    let stories = [
+        images::story,
+        running_container::story,
+        engine::story,
+        native_commands::story,
+        services::story,
+    ];
+    run(cell, &stories);
 }
 
 #[test]

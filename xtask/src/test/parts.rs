@@ -78,6 +78,7 @@ pub const LONG: &[Part] = &[
         "the example projects and builds",
         &["projects::", "compose_data::", "builds::"],
     ),
+    cells("services", "a stack under load, through updates and failures", &["services::"]),
     cells("databases", "50 power cuts of PostgreSQL", &["databases::"]),
     cells("crowds", "50 containers at once and 1,000 in a row", &["crowds::"]),
     cells(

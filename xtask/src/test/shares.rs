@@ -12,7 +12,7 @@ use crate::cargo::Workspace;
 use crate::process::{capture, command};
 use crate::seaweedfs;
 
-pub const SHARES: [&[Part]; 4] = [
+pub const SHARES: [&[Part]; 5] = [
     &[tests("storage", "", Tests::Listed(STORAGE))],
     &[tests("fleet", "", Tests::Listed(FLEET))],
     &[
@@ -20,6 +20,7 @@ pub const SHARES: [&[Part]; 4] = [
         tests("parsers, 10 s each", "", Tests::Parsers { seconds: 10 }),
     ],
     &[DOC_TESTS, AGENT, tests("interfaces", "", Tests::Listed(INTERFACES))],
+    &[tests("services", "", Tests::Listed(SERVICES))],
 ];
 
 const STORAGE: &[&str] = &[
@@ -40,7 +41,6 @@ const STORAGE: &[&str] = &[
 const FLEET: &[&str] = &[
     "availability::",
     "bench::network_bench",
-    "compose_data::project_in_a_pod",
     "container_networks::",
     "generated_clients::python_client_runs",
     "process_kills::",
@@ -76,9 +76,11 @@ pub const INTERFACES: &[&str] = &[
     seaweedfs::TEST,
 ];
 
+const SERVICES: &[&str] = &["compose_data::project_in_a_pod", "services::"];
+
 /// The tests of all shards, in the entry format of [`Tests::Listed`].
 pub fn listed() -> Vec<&'static str> {
-    [STORAGE, FLEET, WORKLOADS, INTERFACES].concat()
+    [STORAGE, FLEET, WORKLOADS, INTERFACES, SERVICES].concat()
 }
 
 /// Picks a test shard from the commit hash of `HEAD`, and returns its number, counted from 1.
@@ -98,8 +100,8 @@ mod tests {
 
     #[test]
     fn every_test_shard_is_selected_by_some_commit_hash() {
-        let shares = ["0000f", "0001f", "abcef", "fffff", "0004f"].map(of_commit);
-        assert_eq!(shares, [1, 2, 3, 4, 1].map(Some));
+        let shares = ["0000f", "0001f", "abcef", "0003f", "0004f", "fffff"].map(of_commit);
+        assert_eq!(shares, [1, 2, 3, 4, 5, 1].map(Some));
         assert_eq!(of_commit("HEAD"), None);
     }
 }

@@ -8,7 +8,7 @@ pub mod exec;
 pub mod guest_operations;
 pub mod hijack;
 pub mod logs;
-mod output;
+pub mod output;
 pub mod prune;
 pub mod run;
 pub mod show;

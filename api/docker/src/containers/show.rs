@@ -103,7 +103,7 @@ fn mounts(view: &View, filter: &str, vm: &ContainerVm) -> bool {
         Mount::Own(path) => path == filter,
         Mount::Volume(mount) => mount.path == filter || Some(mount.volume) == named,
         Mount::Copy(copy) => copy.path == filter || copy.source == filter,
-        Mount::Device(_) => false,
+        Mount::Device(_) | Mount::Secret(_) => false,
     })
 }
 

@@ -3,9 +3,9 @@
 use crate::answer::{self, Answer};
 use crate::call::Call;
 use crate::error::DockerError;
-use berth_api_operations::View;
 use berth_api_operations::translate::filter::Filters;
 use berth_api_operations::translate::network::{self, Listed};
+use berth_api_operations::{OperationError, View, networks};
 use berth_model::{ContainerVm, Timestamp, VmState};
 use hyper::StatusCode;
 use serde_json::Value;
@@ -15,7 +15,7 @@ pub async fn list(call: &Call) -> Result<Answer, DockerError> {
     let view = call.view().await?;
     let mut response = Vec::new();
     for network in view.networks() {
-        let is_used = view.fleet.network_users(network.id).next().is_some();
+        let is_used = networks::is_used(&view.fleet, network.id);
         if network.passes(&filters, is_used)? {
             response.push(show(&view, &network, std::iter::empty()));
         }
@@ -25,10 +25,13 @@ pub async fn list(call: &Call) -> Result<Answer, DockerError> {
 
 pub async fn inspect(call: &Call) -> Result<Answer, DockerError> {
     let view = call.view().await?;
-    if !matches!(call.query.text("scope"), "" | "local") {
-        return Err(berth_api_operations::OperationError::no_such_network(&call.name).into());
-    }
     let network = view.network(&call.name)?;
+    let scope = call.query.text("scope");
+    // The docker CLI looks for a service's networks in the scope swarm, and a service can use any.
+    let is_for_service = scope == network::SWARM_SCOPE && view.is_swarm();
+    if !scope.is_empty() && scope != network.scope && !is_for_service {
+        return Err(OperationError::no_such_network(&call.name).into());
+    }
     let is_running = |vm: &&ContainerVm| matches!(vm.state, VmState::Running { .. });
     let running = view.containers().filter(is_running);
     let response = show(&view, &network, running.filter(|vm| network.has(vm)));

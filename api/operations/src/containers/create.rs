@@ -63,7 +63,7 @@ pub struct PlannedContainer {
     pub warnings: Vec<String>,
     image: Image,
     mounts: MountPlan,
-    extension: Extension,
+    pub(crate) extension: Extension,
 }
 
 /// Creates a container, and returns its id with warnings for the client.
@@ -111,7 +111,9 @@ pub async fn plan(
         options.network = Some(network.map_err(OperationError::into_dependency)?);
     }
     let mounts = MountPlan::plan(context, view, settings, image, request.image_volumes).await;
-    let mounts = mounts.map_err(OperationError::into_dependency)?;
+    let mut mounts = mounts.map_err(OperationError::into_dependency)?;
+    let labelled = mounts.mount_labelled_secrets(view, &options.labels);
+    labelled.map_err(OperationError::into_dependency)?;
     options.volumes = mounts.texts();
 
     let id = ContainerId::from_bytes(context.new_id("container id"));
@@ -172,7 +174,29 @@ impl PlannedContainer {
         committed
     }
 
-    async fn create_dependencies(
+    /// Whether [`Self::create_dependencies`] creates volumes that only this container may mount.
+    pub(crate) fn has_anonymous_volumes(&self) -> bool {
+        self.mounts.has_anonymous_volumes()
+    }
+
+    /// Removes the anonymous volumes of a container that was not committed.
+    pub(crate) async fn roll_back(&self, context: &Context, view: &View) {
+        self.mounts.roll_back(context, view).await;
+    }
+
+    /// Adds the files of secrets and configs to the container's mounts.
+    pub(crate) fn mount_secrets(
+        &mut self,
+        view: &View,
+        secrets: &[berth_model::secret::SecretMount],
+    ) -> Result<(), OperationError> {
+        self.mounts.mount_secrets(view, secrets)?;
+        self.new.spec.volumes = self.mounts.texts();
+        Ok(())
+    }
+
+    /// Creates the container's volumes and network, and copies its image where necessary.
+    pub(crate) async fn create_dependencies(
         &mut self,
         context: &Context,
         view: &View,

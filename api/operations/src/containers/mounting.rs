@@ -11,8 +11,8 @@
 //! remain, as with Docker Engine.
 
 use crate::containers::files::binds;
-use crate::translate::container::devices;
 use crate::translate::container::request::CreateRequest;
+use crate::translate::container::{devices, secret_labels};
 use crate::translate::volume::mounts::{self, VolumeMountRequest};
 use crate::translate::volume::{VolumeSettings, bind, check_driver};
 use crate::translate::{Invalid, POD_ADVICE, cluster};
@@ -20,11 +20,12 @@ use crate::volumes::create::{self, PlannedVolume};
 use crate::volumes::{place, remove_unused};
 use crate::{Context, OperationError, View};
 use berth_model::container::NetworkMode;
+use berth_model::secret::{SecretKind, SecretMount};
 use berth_model::shared_volume::has_shared_option;
 use berth_model::volume::{DEFAULT_STORE, Mount, StorePlace};
 use berth_model::{
-    ClusterId, ContainerSpec, ContainerVm, Demand, FeatureLevel, Image, Volume, VolumeId,
-    VolumeMount, VolumePlace,
+    ClusterId, ContainerSpec, ContainerVm, Demand, FeatureLevel, Image, Rejection, Volume,
+    VolumeId, VolumeMount, VolumePlace,
 };
 use berth_scheduler::Fleet;
 use berth_scheduler_core::placement::relocation;
@@ -175,6 +176,49 @@ impl MountPlan {
         Ok(())
     }
 
+    /// Adds the secrets and configs that a container's labels name.
+    pub fn mount_labelled_secrets(
+        &mut self,
+        view: &View,
+        labels: &BTreeMap<String, String>,
+    ) -> Result<(), OperationError> {
+        let mut secrets = Vec::new();
+        for kind in [SecretKind::Secret, SecretKind::Config] {
+            let label = labels.get(kind.mount_label()).map_or("", String::as_str);
+            for entry in secret_labels::parse(kind, label)? {
+                let secret_labels::Entry { name, path, uid, gid, mode } = entry;
+                let Some(found) = view.fleet.secret_named(view.endpoint, kind, &name) else {
+                    return Err(Rejection::NoSuchSecret { kind: kind.name_kind(), name }.into());
+                };
+                secrets.push(SecretMount { secret: found.id, path, uid, gid, mode });
+            }
+        }
+        self.mount_secrets(view, &secrets)
+    }
+
+    /// Adds the files of secrets and configs, at paths that must be free.
+    pub fn mount_secrets(
+        &mut self,
+        view: &View,
+        secrets: &[SecretMount],
+    ) -> Result<(), OperationError> {
+        if secrets.is_empty() {
+            return Ok(());
+        }
+        for secret in secrets {
+            let path = mounts::clean(&secret.path);
+            if path == "/" || path.contains('\0') || self.mounts.contains_key(&path) {
+                return Err(OperationError::bad(format!(
+                    "cannot mount a secret or config at {path:?}: the path is invalid or has \
+                     another mount; choose another target"
+                )));
+            }
+            self.mounts.insert(path.clone(), Mount::Secret(SecretMount { path, ..secret.clone() }));
+        }
+        let all: Vec<SecretMount> = SecretMount::among(&self.texts()).collect();
+        Ok(view.fleet.check_secret_mounts(view.endpoint, &all)?)
+    }
+
     /// Implements `--volumes-from`: adds another container's mounts at paths that are still free.
     fn share(
         &mut self,
@@ -190,7 +234,7 @@ impl MountPlan {
             }
             let mount = match mount {
                 Mount::Volume(mount) => mount,
-                Mount::Device(_) => continue,
+                Mount::Device(_) | Mount::Secret(_) => continue,
                 Mount::Copy(copy) => {
                     self.mounts.insert(copy.path.clone(), Mount::Copy(copy));
                     continue;
@@ -239,7 +283,7 @@ impl MountPlan {
             // Ignore shared volumes: they are reachable from every cluster, so they do not tie the
             // container to a cluster.
             Mount::Volume(mount) => fleet.volume(mount.volume).filter(|it| !it.is_shared()),
-            Mount::Own(_) | Mount::Device(_) | Mount::Copy(_) => None,
+            Mount::Own(_) | Mount::Device(_) | Mount::Copy(_) | Mount::Secret(_) => None,
         });
         let fixed = existing.filter(|volume| !relocation::is_movable(fleet, volume));
         let is_reached = |datastore| fleet.clusters_at(datastore).any(|id| id == default);
@@ -247,6 +291,10 @@ impl MountPlan {
         let fits = fixed.filter_map(Volume::datastore).all(is_reached)
             && chosen.all(|new| place::serves(fleet, &new.store, default));
         Ok(fits.then_some(default))
+    }
+
+    pub fn has_anonymous_volumes(&self) -> bool {
+        self.new.iter().any(|new| new.own)
     }
 
     /// Returns the mounts encoded for `ContainerSpec::volumes`.

@@ -96,6 +96,7 @@ fn offline_mounts(fleet: &Fleet, vm: &ContainerVm) -> Vec<OfflineMount> {
         Mount::Volume(mount) if mount.link.is_some() => Some((mount.path, OfflineAccess::ReadOnly)),
         Mount::Volume(mount) => Some((mount.path, OfflineAccess::Direct)),
         Mount::Copy(copy) => Some((copy.path, OfflineAccess::ReadOnly)),
+        Mount::Secret(mount) => Some((mount.path, OfflineAccess::ReadOnly)),
         Mount::Own(_) | Mount::Device(_) => None,
     });
     let tmpfs =

@@ -1,5 +1,6 @@
 //! The leader's background loops: image garbage collection, volume removal, volume jobs, volume
 //! schedules, file servers, offline disk copies and the stored objects of drained clusters. Both APIs rely on them.
+//! The controller of services is in `services`, because it calls operations.
 //!
 //! Every replica runs the loops, and they act only while it leads. They keep no state that a new
 //! leader needs: their work is recorded in the fleet.
@@ -9,6 +10,7 @@ mod disk_relay;
 mod evacuation;
 mod file_servers;
 pub mod image_gc;
+
 #[cfg(test)]
 pub mod testing;
 mod volume_jobs;
@@ -40,6 +42,7 @@ pub struct Controllers {
     /// Becomes true when the loops should stop.
     stop: watch::Receiver<bool>,
     started: std::sync::Once,
+    pub(crate) services_started: std::sync::Once,
 }
 
 impl Controllers {
@@ -58,6 +61,7 @@ impl Controllers {
             removals,
             stop,
             started: std::sync::Once::new(),
+            services_started: std::sync::Once::new(),
         })
     }
 
@@ -86,7 +90,7 @@ pub fn can_serve_volumes(host: &Host) -> bool {
 }
 
 /// Whether this replica is the leader.
-fn is_leader(controllers: &Controllers) -> bool {
+pub(crate) fn is_leader(controllers: &Controllers) -> bool {
     let status = controllers.scheduler.replica();
     status.leader == Some(status.id)
 }

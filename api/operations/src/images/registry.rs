@@ -3,11 +3,17 @@
 use super::{check_allowed, host_on, image_store};
 use crate::streams::{StreamChunk, StreamError};
 use crate::translate::image::reference::{self, Reference};
-use crate::{Context, OperationError};
+use crate::{Context, OperationError, View};
+use berth_model::Image;
+use berth_model::image::is_digest;
 use berth_model::image::registry::{
     Credentials, Distribution, FoundRepository, PullSelector, Repository, SearchOrder,
 };
 use berth_model::stream::StreamRequest;
+use std::time::Duration;
+
+/// Maximum time that a registry may take to describe an image that has only been loaded or built.
+const LOCAL_IMAGE_DEADLINE: Duration = Duration::from_secs(3);
 
 /// Fails unless `registry` accepts `credentials`.
 pub async fn login(
@@ -42,10 +48,25 @@ pub async fn distribution(
     let repository = reference::repository(&name);
     let registry = repository.registry.clone();
     let request = StreamRequest::AskRegistry { repository, wanted: Some(selector), credentials };
-    match query(context, &registry, request).await? {
+    let found = query(context, &registry, request);
+    let found = match is_only_local(&context.view().await?, image) {
+        true => tokio::time::timeout(LOCAL_IMAGE_DEADLINE, found).await.map_err(|_| {
+            OperationError::not_found(format!("registry {registry} did not answer for {image}"))
+        })?,
+        false => found.await,
+    };
+    match found? {
         Some(StreamChunk::Distribution(found)) => Ok(*found),
         _ => Err(OperationError::internal("the node returned no result from the registry")),
     }
+}
+
+/// Whether a service could run the image, although it came from no registry. The docker CLI asks for
+/// the digest of each service's image, and continues after a failure, so it should not wait for
+/// a registry that is out of reach.
+fn is_only_local(view: &View, image: &str) -> bool {
+    let has_no_digest = |image: &Image| !image.references.iter().any(|it| is_digest(it));
+    view.is_swarm() && view.image(image).is_ok_and(has_no_digest)
 }
 
 pub async fn search(

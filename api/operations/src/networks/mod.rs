@@ -13,13 +13,18 @@ pub mod attaching;
 pub mod connect;
 
 use crate::translate::network::{self, Listed, NetworkRequest, nic};
-use crate::{Context, OperationError, View};
+use crate::{Context, OperationError, View, outcome};
 use berth_model::command::{CommandBody, NewNetwork};
-use berth_model::{NetworkId, Rejection};
-use berth_scheduler::SubmitError;
+use berth_model::service::TaskPhase;
+use berth_model::{ContainerVm, NetworkId, Rejection};
+use berth_scheduler::{Fleet, SubmitError};
+use std::time::Duration;
 
 /// Suffix of the error messages for requests that are refused until all hosts support networks.
 const OLDER_HOSTS: &str = "some hosts run an older release";
+
+/// Time that a task may need to stop, in addition to its drain, grace period and flush.
+const STOP_MARGIN: Duration = Duration::from_secs(15);
 
 /// Fails if the cell does not support networks yet.
 pub fn check_supported(view: &View) -> Result<(), OperationError> {
@@ -47,6 +52,12 @@ pub fn plan(context: &Context, request: NetworkRequest) -> Result<NewNetwork, Op
 
 pub async fn create(context: &Context, view: &View, new: NewNetwork) -> Result<(), OperationError> {
     check_supported(view)?;
+    if network::is_overlay(&new.options) && !view.is_swarm() {
+        return Err(OperationError::bad(
+            "overlay networks need swarm mode; run `docker swarm init`, or use driver bridge, \
+             whose networks also span all hosts",
+        ));
+    }
     if new.subnet.is_some() {
         // Create `bridge` first, or the new subnet could take the address range intended for
         // `bridge`.
@@ -61,6 +72,11 @@ pub async fn create(context: &Context, view: &View, new: NewNetwork) -> Result<(
         }
         Err(error) => Err(error.into()),
     }
+}
+
+/// Whether a service or a container, running or not, is attached to the network.
+pub fn is_used(fleet: &Fleet, id: NetworkId) -> bool {
+    fleet.services_on(id).next().is_some() || fleet.network_users(id).next().is_some()
 }
 
 /// Removes a network. Container networks are refused, because operators manage them.
@@ -86,6 +102,7 @@ pub async fn remove(
             "{name} is a container network; an operator can remove it with berth network delete"
         )));
     }
+    await_retired_tasks(context, &view.fleet, id).await;
     match context
         .submit_step(view.endpoint, REMOVE_STEP, None, CommandBody::RemoveNetwork { id })
         .await
@@ -102,10 +119,47 @@ pub async fn remove(
     }
 }
 
+/// If only retired tasks keep the network in use, waits until they have stopped. `docker stack rm`
+/// removes a stack's networks straight after its services.
+async fn await_retired_tasks(context: &Context, fleet: &Fleet, id: NetworkId) {
+    let Some(stop_time) = time_until_unused(fleet, id) else { return };
+    let mut fleets = context.operations.scheduler.watch();
+    let stopped = outcome::settled(&mut fleets, fleet.index(), |fleet| {
+        holders(fleet, id).next().is_none().then_some(())
+    });
+    // After a timeout, the removal fails with the names of the tasks.
+    let _ = tokio::time::timeout(stop_time + STOP_MARGIN, stopped).await;
+}
+
+/// Returns the time in which the network's users stop, if it has any and all are retired tasks.
+fn time_until_unused(fleet: &Fleet, id: NetworkId) -> Option<Duration> {
+    if fleet.services_on(id).next().is_some() {
+        return None;
+    }
+    let mut longest = None;
+    for vm in holders(fleet, id) {
+        let task = vm.task().filter(|task| task.phase != TaskPhase::Active)?;
+        let drain = task.drains_until.map_or(0, |until| until.0.saturating_sub(fleet.time().0));
+        let grace = Duration::from_secs(vm.spec.stop_timeout_seconds.unwrap_or(0).into());
+        longest = longest.max(Some(Duration::from_millis(drain) + grace + outcome::flush_time(vm)));
+    }
+    longest
+}
+
+/// Returns the container VMs that prevent the network's removal.
+fn holders(fleet: &Fleet, id: NetworkId) -> impl Iterator<Item = &ContainerVm> {
+    fleet.network_users(id).filter(|vm| vm.state.holds_volumes())
+}
+
 fn in_use(context: &Context, id: NetworkId, name: &str) -> OperationError {
     let fleet = context.newest();
-    let holders = fleet.network_users(id).filter(|vm| vm.state.holds_volumes());
-    let holders = holders.map(|vm| {
+    if let Some(service) = fleet.services_on(id).next() {
+        return OperationError::forbidden(format!(
+            "error while removing network: network {name} is in use by service {}",
+            service.name()
+        ));
+    }
+    let holders = holders(&fleet, id).map(|vm| {
         let endpoint = nic::endpoint_id(vm.id, id);
         format!("name:\"{}\" id:\"{}\"", vm.name, &endpoint[..12])
     });

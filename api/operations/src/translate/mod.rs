@@ -24,6 +24,7 @@ pub mod name;
 pub mod network;
 #[cfg(test)]
 mod parsers;
+pub mod service;
 pub mod time;
 pub mod version;
 pub mod volume;

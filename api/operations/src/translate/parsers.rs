@@ -7,10 +7,12 @@ use crate::translate::container::tests::{running, vm};
 use crate::translate::container::{exec, update};
 use crate::translate::fields;
 use crate::translate::image::image_config::{self, ImageMetadata};
+use crate::translate::service::swarm::InitRequest;
+use crate::translate::service::tests::{STACK_SERVICE, translate};
 use crate::translate::volume::{VolumeRequest, mounts};
 use berth_fuzz::Fuzz;
 use berth_model::image::ImageConfig;
-use berth_model::{ContainerId, Timestamp};
+use berth_model::{Bytes, ContainerId, ImageId, Timestamp};
 use serde_json::{Value, json};
 
 const CREATE: &str = r#"{"Image": "busybox", "Cmd": ["sh", "-c", "true"], "Env": ["A=b"],
@@ -69,6 +71,25 @@ fn arbitrary_container_update_bodies_do_not_panic() {
         let body = serde_json::from_slice(input).map_err(|error| error.to_string())?;
         let checked = fields::check_container_update(body).map_err(|error| error.to_string())?;
         update::read(checked, &vm).map_err(|error| error.to_string())
+    });
+}
+
+#[test]
+fn arbitrary_service_specs_do_not_panic() {
+    let words = ["null", "-1", "1e999", "9223372036854775807", "[]", "{}", "==", "{{", "\u{130}"];
+    Fuzz::new([STACK_SERVICE.as_bytes().to_vec()]).with_words(&words).run(|input| {
+        let spec: Value = serde_json::from_slice(input).map_err(|error| error.to_string())?;
+        translate(spec).map(|draft| draft.template(ImageId::from_bytes([7; 32]), Bytes(1)))
+    });
+}
+
+#[test]
+fn arbitrary_swarm_init_bodies_do_not_panic() {
+    let body = r#"{"ListenAddr": "0.0.0.0:2377", "SubnetSize": 24, "Availability": "",
+        "Spec": {"Labels": {"a": "b"}, "Raft": {"ElectionTick": 0}, "CAConfig": {}}}"#;
+    Fuzz::new([body.as_bytes().to_vec()]).with_words(&["null", "true", "[]"]).run(|input| {
+        let body = serde_json::from_slice(input).map_err(|error| error.to_string())?;
+        InitRequest::read(body).map_err(|error| error.message)
     });
 }
 

@@ -10,6 +10,7 @@
 use super::create::PlannedVolume;
 use crate::{OperationError, View};
 use berth_model::container::device::DEVICES_LABEL;
+use berth_model::secret::{SECRET_FILES_LABEL, SecretMount};
 use berth_model::volume::{KNOWN, Mount, StorePlace, VOLUMES_LABEL};
 use berth_model::{
     Bytes, ClusterId, ContainerSpec, Demand, DiskDemand, EndpointId, Explanation, Host, Volume,
@@ -134,6 +135,8 @@ pub fn reaches(fleet: &Fleet, host: &Host, spec: &ContainerSpec) -> bool {
     let is_newer = |mount: Mount| mount.is_device_or_subpath();
     (mounted.is_empty() || host.facts.knows_volumes())
         && (host.facts.labels.contains_key(DEVICES_LABEL) || !spec.mounts().any(is_newer))
+        && (host.facts.labels.contains_key(SECRET_FILES_LABEL)
+            || SecretMount::among(&spec.volumes).next().is_none())
         && datastores.all(|id| host.facts.datastores.contains_key(&id))
 }
 

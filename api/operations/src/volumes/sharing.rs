@@ -93,7 +93,7 @@ pub fn second_writer_warnings(fleet: &Fleet, vm: &ContainerVm) -> Vec<String> {
 fn written(vm: &ContainerVm) -> impl Iterator<Item = VolumeMount> {
     vm.spec.mounts().filter_map(|mount| match mount {
         Mount::Volume(mount) => (!mount.read_only).then_some(mount),
-        Mount::Own(_) | Mount::Device(_) | Mount::Copy(_) => None,
+        Mount::Own(_) | Mount::Device(_) | Mount::Copy(_) | Mount::Secret(_) => None,
     })
 }
 

@@ -11,7 +11,7 @@ pub mod observation;
 pub mod pods;
 pub mod reasons;
 mod selected;
-mod settings;
+pub mod settings;
 pub mod terminal;
 
 use super::call::Call;

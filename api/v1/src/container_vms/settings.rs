@@ -58,7 +58,7 @@ pub fn parse<T: DeserializeOwned>(value: Value) -> Result<T, Problem> {
 }
 
 /// Removes the members of an object that are null, false or empty.
-fn without_defaults(mut object: Value) -> Value {
+pub fn without_defaults(mut object: Value) -> Value {
     let is_default = |value: &Value| match value {
         Value::Null | Value::Bool(false) => true,
         Value::Array(items) => items.is_empty(),
@@ -147,7 +147,7 @@ fn network_mode(options: &ContainerVmOptions) -> Result<Option<&str>, Problem> {
     }
 }
 
-fn mount(position: usize, mount: &MountRequest) -> Result<Value, Problem> {
+pub fn mount(position: usize, mount: &MountRequest) -> Result<Value, Problem> {
     let kind = mount.kind.unwrap_or(MountKind::Volume);
     let at = |field: &str| format!("mounts[{position}].{field}");
     let misplaced = [
@@ -226,7 +226,7 @@ pub fn nic(nic: &NicRequest) -> Value {
     }))
 }
 
-fn health_check(check: &HealthCheckRequest) -> Result<Value, Problem> {
+pub fn health_check(check: &HealthCheckRequest) -> Result<Value, Problem> {
     let kind = match (check.disabled, check.command.is_empty()) {
         (true, false) => {
             return Err(Problem::contradiction(

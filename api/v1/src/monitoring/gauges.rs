@@ -1,12 +1,15 @@
-//! Computes the leader's metrics of clusters, datastores, hosts and endpoints from one fleet.
+//! Computes the leader's metrics of clusters, datastores, hosts, endpoints and services from one
+//! fleet.
 
 use crate::show;
 use berth_metrics::fleet::{FleetMetrics, Gauges};
 use berth_metrics::{Error, Registry, exposition};
 use berth_model::rolling::RollingState;
+use berth_model::service::RolloutState;
 use berth_model::{EndpointId, Resources};
 use berth_scheduler::Fleet;
 use berth_scheduler_core::headroom::{self, Headroom};
+use berth_scheduler_core::services::status;
 
 pub fn text(fleet: &Fleet) -> Result<String, Error> {
     let registry = Registry::new();
@@ -15,6 +18,7 @@ pub fn text(fleet: &Fleet) -> Result<String, Error> {
     hosts(fleet, &metrics);
     datastores(fleet, &metrics);
     endpoints(fleet, &metrics);
+    services(fleet, &metrics);
     problems(fleet, &metrics);
     exposition::text(&registry)
 }
@@ -115,6 +119,24 @@ fn endpoints(fleet: &Fleet, metrics: &FleetMetrics) {
     }
     for (id, waiting) in fleet.unplaced_by_endpoint() {
         metrics.endpoint_unplaced.set(&[&show::endpoint_name(fleet, id)], waiting.count() as f64);
+    }
+}
+
+fn services(fleet: &Fleet, metrics: &FleetMetrics) {
+    for service in fleet.services() {
+        let endpoint = show::endpoint_name(fleet, service.meta.endpoint);
+        let labels = [endpoint.as_str(), service.name()];
+        let is_running = service.state().is_some_and(RolloutState::is_running);
+        let is_paused = service.state().is_some_and(RolloutState::is_paused);
+        metrics.service_desired.set(&labels, service.spec.replicas.into());
+        metrics.service_ready.set(&labels, fleet.ready_replicas(service.id).into());
+        metrics.service_minimum.set(&labels, service.spec.minimum().into());
+        metrics.service_rollout_running.set(&labels, is_running.into());
+        metrics.service_rollout_paused.set(&labels, is_paused.into());
+        // Only this gauge reads every task of the service.
+        if is_running {
+            metrics.service_updated.set(&labels, status(fleet, service).up_to_date.into());
+        }
     }
 }
 

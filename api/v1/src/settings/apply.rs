@@ -9,6 +9,7 @@ use crate::errors::{Problem, ProblemKind};
 use crate::request::WriteRequest;
 use crate::{container_networks, show, volume_schedules, volume_stores};
 use berth_model::command::CommandBody;
+use berth_model::service::ServiceCommand;
 use berth_model::view::{ApplyView, ContainerNetworkRequest, SYSTEM_ENDPOINT};
 use berth_model::volume::default_store_of;
 use berth_model::{
@@ -16,12 +17,14 @@ use berth_model::{
 };
 use berth_scheduler::Fleet;
 use std::collections::BTreeMap;
+use std::mem::take;
 
 /// Returns the commands that make `fleet` match `settings`, and the changes that they make.
+/// Leaves only the services in `settings`, which are counted as unchanged.
 pub fn plan(
     fleet: &Fleet,
     write: &WriteRequest,
-    settings: Settings,
+    settings: &mut Settings,
     prune: bool,
 ) -> Result<(Plan, ApplyView), Problem> {
     if fleet.feature_level() < FeatureLevel::EXTENSIONS {
@@ -29,7 +32,7 @@ pub fn plan(
                       an apply creates; upgrade them first";
         return Err(Problem::new(ProblemKind::NotSupported, detail));
     }
-    let listed = positions(&settings)?;
+    let listed = positions(settings)?;
     if prune && listed.is_empty() {
         let detail = "prune: the input has no objects, so every applied object would be removed; \
                       list at least one object";
@@ -62,13 +65,14 @@ fn positions(settings: &Settings) -> Result<BTreeMap<Key, String>, Problem> {
     let rules = settings.rules.iter().map(|rule| {
         Key::owned(Kind::Rule, rule.endpoint.as_deref().unwrap_or(SYSTEM_ENDPOINT), &rule.name)
     });
-    let lists: [Vec<Key>; 7] = [
+    let lists: [Vec<Key>; 8] = [
         settings.clusters.iter().map(|it| Key::named(Kind::Cluster, &it.name)).collect(),
         settings.endpoints.iter().map(|it| Key::named(Kind::Endpoint, &it.name)).collect(),
         settings.volume_stores.iter().map(|it| key(Kind::VolumeStore, it)).collect(),
         settings.volume_schedules.iter().map(|it| key(Kind::VolumeSchedule, it)).collect(),
         settings.container_networks.iter().map(|it| key(Kind::ContainerNetwork, it)).collect(),
         rules.collect(),
+        settings.services.iter().map(|it| key(Kind::Service, it)).collect(),
         settings.hosts.iter().map(|it| Key::named(Kind::Host, &it.name)).collect(),
     ];
     let mut positions = BTreeMap::new();
@@ -96,15 +100,16 @@ struct Apply<'a> {
 }
 
 impl Apply<'_> {
-    fn all(&mut self, settings: Settings) -> Result<(), Problem> {
-        self.clusters(settings.clusters)?;
-        for Named { name, body } in settings.hosts {
+    fn all(&mut self, settings: &mut Settings) -> Result<(), Problem> {
+        self.prune(Kind::Service, remove)?;
+        self.clusters(take(&mut settings.clusters))?;
+        for Named { name, body } in take(&mut settings.hosts) {
             self.change(&Key::named(Kind::Host, &name), |plan| {
                 objects::label_host(plan, &name, body)
             })?;
         }
-        self.endpoints(settings.endpoints)?;
-        for store in settings.volume_stores {
+        self.endpoints(take(&mut settings.endpoints))?;
+        for store in take(&mut settings.volume_stores) {
             self.set(&key(Kind::VolumeStore, &store), |plan| {
                 let id = owner(&plan.fleet, &store.endpoint)?;
                 let endpoint = plan.fleet.endpoint(id).ok_or_else(|| gone("endpoint"))?;
@@ -112,15 +117,15 @@ impl Apply<'_> {
                 plan.push(set).map(|()| Record::VolumeStore(id, store.name))
             })?;
         }
-        for schedule in settings.volume_schedules {
+        for schedule in take(&mut settings.volume_schedules) {
             self.set(&key(Kind::VolumeSchedule, &schedule), |plan| {
                 let id = owner(&plan.fleet, &schedule.endpoint)?;
                 plan.push(volume_schedules::set(id, &schedule.name, schedule.body))?;
                 Ok(Record::VolumeSchedule(id, schedule.name))
             })?;
         }
-        self.networks(settings.container_networks)?;
-        for rule in settings.rules {
+        self.networks(take(&mut settings.container_networks))?;
+        for rule in take(&mut settings.rules) {
             let endpoint = rule.endpoint.clone().unwrap_or_else(|| SYSTEM_ENDPOINT.to_owned());
             self.set(&Key::owned(Kind::Rule, &endpoint, &rule.name), |plan| {
                 let is_system = endpoint == SYSTEM_ENDPOINT;
@@ -299,7 +304,7 @@ impl Apply<'_> {
 }
 
 /// Finds an endpoint by name. Ids are not accepted, so that each object has one key.
-fn owner(fleet: &Fleet, name: &str) -> Result<EndpointId, Problem> {
+pub fn owner(fleet: &Fleet, name: &str) -> Result<EndpointId, Problem> {
     match fleet.endpoint_named(name) {
         Some(endpoint) if endpoint.deleting => {
             let detail = format!("endpoint {name} is being deleted; finish the deletion first");
@@ -331,6 +336,7 @@ fn remove(plan: &mut Plan, record: &Record) -> Result<(), Problem> {
         Record::VolumeSchedule(endpoint, name) => {
             CommandBody::SetVolumeSchedule { endpoint, name, schedule: None }
         }
+        Record::Service(id) => CommandBody::Service(Box::new(ServiceCommand::Remove { id })),
         // An apply never creates a container VM.
         Record::ContainerVm(_) => return Ok(()),
     };

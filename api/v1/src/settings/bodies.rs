@@ -6,7 +6,7 @@
 use berth_model::view::{
     AvailabilityPatch, CellBalancingView, ContainerNetworkRequest, DiskLimitsView, DockerSettings,
     EndpointPolicyPatch, EndpointSettings, FailoverRequest, PolicyOptions, PolicyRequest, RulePut,
-    RuleRequest, VolumeScheduleRequest, VolumeStoreRequest, bounds,
+    RuleRequest, ServiceSettings, VolumeScheduleRequest, VolumeStoreRequest, bounds,
 };
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Deserialize, Serialize};
@@ -44,6 +44,9 @@ pub struct Settings {
     #[serde(default)]
     #[schemars(length(max = OBJECTS_MAX))]
     pub hosts: Vec<Named<HostBody>>,
+    #[serde(default)]
+    #[schemars(length(max = OBJECTS_MAX))]
+    pub services: Vec<Owned<ServiceSettings>>,
 }
 
 /// The labels that operators set on a host.

@@ -3,11 +3,12 @@
 use super::bodies::{ClusterBody, EndpointBody, Named, Owned, StoreBody};
 use crate::errors::{Problem, ProblemKind};
 use crate::{container_networks, show};
+use berth_model::service::ServiceSpec;
 use berth_model::view::{
     AvailabilityPolicyView, ContainerNetworkRequest, FieldChangeView, ObjectChangeView,
     RuleRequest, RuleView, VolumeScheduleRequest,
 };
-use berth_model::{Endpoint, EndpointId, Record};
+use berth_model::{Endpoint, EndpointId, Record, ServiceId};
 use berth_scheduler::Fleet;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -24,6 +25,7 @@ pub enum Kind {
     VolumeSchedule,
     ContainerNetwork,
     Rule,
+    Service,
 }
 
 impl Kind {
@@ -36,6 +38,7 @@ impl Kind {
             Kind::VolumeSchedule => "volume-schedule",
             Kind::ContainerNetwork => "container-network",
             Kind::Rule => "rule",
+            Kind::Service => "service",
         }
     }
 
@@ -78,7 +81,8 @@ pub struct Object {
 
 pub type Objects = BTreeMap<Key, Object>;
 
-/// Returns the objects that have settings. Omits endpoints that are being deleted.
+/// Returns the objects that have settings. Omits endpoints that are being deleted, the rules of
+/// services, and the services that no apply created.
 pub fn objects(fleet: &Fleet) -> Result<Objects, Problem> {
     let mut all = Objects::new();
     for cluster in fleet.clusters() {
@@ -125,11 +129,24 @@ fn add_endpoint(fleet: &Fleet, endpoint: &Endpoint, all: &mut Objects) -> Result
         let object = object::<Owned<ContainerNetworkRequest>>(Record::Network(network.id), view)?;
         all.insert(Key::owned(Kind::ContainerNetwork, &endpoint.name, &network.name), object);
     }
+    // Another service may have settings that only the Docker API can express.
+    let is_applied = |id: ServiceId| fleet.extension(&Record::Service(id)).applied();
+    for stored in fleet.services_of(id).filter(|it| is_applied(it.id)) {
+        let key = Key::owned(Kind::Service, &endpoint.name, stored.name());
+        all.insert(key, service(fleet, id, stored.id, &stored.spec));
+    }
     Ok(())
 }
 
+pub fn service(fleet: &Fleet, owner: EndpointId, id: ServiceId, spec: &ServiceSpec) -> Object {
+    let mut settings = json!(show::service_spec(fleet, owner, spec));
+    settings["endpoint"] = json!(show::endpoint_name(fleet, owner));
+    settings["name"] = json!(spec.name);
+    Object { record: Some(Record::Service(id)), settings }
+}
+
 fn add_rules(fleet: &Fleet, owner: EndpointId, all: &mut Objects) {
-    for stored in fleet.rules_of(owner) {
+    for stored in fleet.rules_of(owner).filter(|rule| fleet.service_of_rule(rule.id).is_none()) {
         let RuleView { name, meta, select, each, weight, rule, .. } =
             show::rule(fleet, stored, false);
         let key = Key::owned(Kind::Rule, &meta.endpoint, &name);

@@ -7,12 +7,14 @@
 //! | `plan` | commands that are checked on a copy of the fleet before any is submitted |
 //! | `objects` | the commands for one object |
 //! | `apply` | the order of the commands for a whole input, and pruning |
+//! | `services` | the changes to services, which follow the commands |
 
 mod apply;
 pub mod bodies;
 mod export;
 pub mod objects;
 pub mod plan;
+mod services;
 
 use super::call::Call;
 use super::errors::{Problem, ProblemKind};
@@ -26,6 +28,7 @@ use berth_api_operations::access::RequiredAccess;
 use berth_model::Access;
 use berth_model::view::ApplyView;
 use bodies::Settings;
+use std::sync::Arc;
 
 pub const OPERATIONS: &[Operation] = &[
     Operation {
@@ -103,17 +106,24 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
 
 async fn post(call: Call) -> Result<HttpResponse, Problem> {
     let write = WriteRequest::read(&call);
-    let settings: Settings = call.body()?;
+    let mut settings: Settings = call.body()?;
     let (dry_run, prune) = (call.flag("dry_run"), call.flag("prune"));
     let permit = call.api.query_permit().await?;
     let fleet = reading(&call).await?.fleet;
-    let (plan, view) = in_background(move || {
+    let (plan, mut view, listed) = in_background(move || {
         let _permit = permit;
-        apply::plan(&fleet, &write, settings, prune)
+        let planned = apply::plan(&fleet, &write, &mut settings, prune);
+        planned.map(|(plan, view)| (plan, view, settings.services))
     })
     .await??;
+    let changed = services::plan(&call, Arc::new(plan.fleet.clone()), listed).await?;
+    for change in &changed {
+        view.changes.extend_from_slice(&change.views);
+        view.unchanged = view.unchanged.saturating_sub(1);
+    }
     if !dry_run {
         plan.submit(&call.api, None).await?;
+        services::submit(&call, changed).await?;
     }
     Ok(HttpResponse::Ok().json(ApplyView { dry_run, ..view }))
 }

@@ -95,7 +95,7 @@ pub fn pod(fleet: &Fleet, vm: &ContainerVm) -> PodView {
     }
 }
 
-fn published_port(port: &PublishedPort) -> PublishedPortView {
+pub fn published_port(port: &PublishedPort) -> PublishedPortView {
     PublishedPortView {
         port: port.port,
         protocol: spec::protocol(port.protocol),
@@ -118,7 +118,7 @@ fn ports(fleet: &Fleet, attached: &Attachments) -> Vec<PublishedPort> {
     attached.ports.iter().map(with_address).collect()
 }
 
-fn state(fleet: &Fleet, state: &VmState) -> StateView {
+pub fn state(fleet: &Fleet, state: &VmState) -> StateView {
     let stopping = |stop: &Option<StopOrder>| stop.is_some();
     match state {
         VmState::Pending { refused } => {

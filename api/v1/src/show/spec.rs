@@ -165,7 +165,7 @@ fn mount(
     let mut mount = MountRequest::default();
     mount.path = stored.path().to_owned();
     (mount.kind, mount.source, mount.read_only) = match stored {
-        Mount::Own(_) | Mount::Device(_) => return None,
+        Mount::Own(_) | Mount::Device(_) | Mount::Secret(_) => return None,
         Mount::Copy(copy) => (Some(MountKind::Files), Some(copy.source), true),
         Mount::Volume(stored) => {
             let volume = fleet.volume(stored.volume)?;

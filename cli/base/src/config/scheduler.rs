@@ -5,6 +5,7 @@ use super::tls::TlsSection;
 use super::{Configuration, Role};
 use berth_model::{ClusterPolicy, Permille, Strategy};
 use berth_scheduler::backup::schedule::BackupOptions;
+use berth_scheduler::secret_keys::{self, KeyFile};
 use berth_scheduler::{Options, SpaceOptions};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -19,6 +20,9 @@ pub struct SchedulerConfig {
     pub replica: u64,
     /// The directory of the Raft log and its snapshots. It must not be used for anything else.
     pub data: PathBuf,
+    /// The file with the keys that encrypt secrets. Defaults to `secret-keys` beside `tls.key`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub secret_keys: Option<PathBuf>,
     pub tls: TlsSection,
     pub raft: RaftSection,
     pub nodes: NodesSection,
@@ -362,6 +366,15 @@ impl ClusterSection {
 }
 
 impl SchedulerConfig {
+    pub fn secret_keys_path(&self) -> PathBuf {
+        let default = || self.tls.key.with_file_name(secret_keys::FILE_NAME);
+        self.secret_keys.clone().unwrap_or_else(default)
+    }
+
+    pub fn key_file(&self) -> KeyFile {
+        KeyFile::at(self.secret_keys_path())
+    }
+
     /// Parses the keys of `peers` as replica numbers.
     pub fn peers(&self) -> Result<BTreeMap<u64, SocketAddr>, String> {
         self.raft

@@ -11,7 +11,7 @@ pub struct Filters {
     #[arg(long = "label", short = 'l', value_name = "LABEL")]
     labels: Vec<String>,
     /// List only objects of this endpoint. Applies to container VMs, pods, migrations, placements,
-    /// rules, volumes, images and endpoint networks.
+    /// rules, volumes, images, services, secrets, configs and endpoint networks.
     #[arg(long)]
     pub endpoint: Option<String>,
     /// List only objects in this cluster. Applies to container VMs, pods, hosts, migrations and
@@ -37,7 +37,8 @@ pub struct Filters {
     #[arg(long)]
     condition: Option<String>,
     /// List only objects whose name contains this text, ignoring case. Applies to container VMs,
-    /// pods, clusters, hosts, datastores, endpoints, volumes and endpoint networks.
+    /// pods, clusters, hosts, datastores, endpoints, volumes, services, secrets, configs and
+    /// endpoint networks.
     #[arg(long, value_name = "TEXT")]
     search: Option<String>,
     /// List at most this many objects: the first by name if --search applies to the kind, and
@@ -100,12 +101,13 @@ impl Filters {
 /// Returns the filters of the kind's list operation, except the filters of every list.
 fn own_filters(kind: Kind) -> &'static [&'static str] {
     match kind {
-        Kind::Cell | Kind::Policies => &[],
+        Kind::Cell | Kind::Policies | Kind::Tasks => &[],
         Kind::Clusters | Kind::Endpoints => &["--search"],
         Kind::Hosts => &["--cluster", "--datastore", "--state", "--condition", "--search"],
         Kind::Datastores => &["--host", "--search"],
         Kind::Networks => &["--host"],
         Kind::EndpointNetworks => &["--endpoint", "--search"],
+        Kind::Services | Kind::Secrets | Kind::Configs => &["--endpoint", "--search"],
         Kind::Images | Kind::Rules => &["--endpoint"],
         Kind::ContainerVms | Kind::Pods => {
             &["--endpoint", "--cluster", "--host", "--datastore", "--state", "--search"]

@@ -2,12 +2,14 @@
 
 mod columns;
 mod filters;
+mod services;
 pub mod watch;
 
 pub use columns::{
     BACKUPS, CLUSTERS, CONTAINER_NETWORKS, CONTAINER_VMS, Columns, DATASTORES, ENDPOINTS, HOSTS,
     IMAGES, NETWORKS, PLACEMENTS, POLICIES, RULES, VOLUME_SCHEDULES, VOLUME_STORES, VOLUMES,
 };
+pub use services::{CONFIGS, SECRETS, SERVICES};
 
 use super::connection::Connection;
 use super::default_endpoint;
@@ -15,12 +17,14 @@ use super::mobility::MIGRATIONS;
 use super::output::{self, Format};
 use anyhow::{Context, Result, bail};
 use berth_cli_base::progress;
-use berth_client::view::{CellView, ListView, PodView};
+use berth_client::view::{CellView, ListView, PodView, SecretView};
 use berth_client::{Client, ClientError, ListOptions, ListQuery, Listed};
 use berth_model::pod::POD_LABEL;
+use berth_model::secret::SecretKind;
 use columns::{ENDPOINT_NETWORKS, PODS};
 use filters::{Filters, natural_key};
 use serde::Serialize;
+use services::TASKS;
 use std::cell::Cell;
 
 /// Maximum number of objects in one page of a list.
@@ -33,13 +37,14 @@ const PAGE_MAX: u32 = 1000;
     berth get hosts rack=r1\n  \
     berth get container-vms --label app=web --watch\n  \
     berth get container-vms --host h1 --state running --limit 20\n  \
+    berth get tasks web\n  \
     berth get volumes data --output json")]
 pub struct Arguments {
     /// Kind of object.
     #[arg(value_enum)]
     kind: Kind,
     /// Name, ID or ID prefix of one object [default: list all]. For hosts, also several names, or
-    /// selectors such as rack=r1.
+    /// selectors such as rack=r1. For tasks, their service.
     #[arg(value_name = "OBJECT")]
     objects: Vec<String>,
     #[command(flatten)]
@@ -85,6 +90,14 @@ pub enum Kind {
     Rules,
     #[value(alias = "volume")]
     Volumes,
+    #[value(alias = "service")]
+    Services,
+    #[value(alias = "task")]
+    Tasks,
+    #[value(alias = "secret")]
+    Secrets,
+    #[value(alias = "config")]
+    Configs,
 }
 
 impl Kind {
@@ -92,8 +105,9 @@ impl Kind {
     /// totals and names of related objects, so the events of those objects count too.
     fn events(self) -> &'static [&'static str] {
         match self {
-            // The cell, volumes and endpoint networks emit no events.
+            // These kinds emit no events, or also change without an event.
             Kind::Cell | Kind::Volumes | Kind::EndpointNetworks => &[],
+            Kind::Services | Kind::Tasks | Kind::Secrets | Kind::Configs => &[],
             Kind::Networks => &["host"],
             Kind::Clusters => &["cluster", "host", "container-vm", "placement"],
             Kind::Policies => &["cluster"],
@@ -115,7 +129,8 @@ pub async fn run(mut arguments: Arguments) -> Result<()> {
     if let [_, second, ..] = &arguments.objects[..] {
         bail!("`{second}`: name one object, or list them all and filter the list");
     }
-    let is_single_object = !arguments.objects.is_empty() || arguments.kind == Kind::Cell;
+    let is_single_object = arguments.kind == Kind::Cell
+        || (!arguments.objects.is_empty() && arguments.kind != Kind::Tasks);
     arguments.filters.check(arguments.kind, is_single_object)?;
     let client = arguments.connection.client()?;
     let client = if arguments.stale { client.reading_stale() } else { client };
@@ -238,7 +253,34 @@ impl GetCommand<'_> {
                 Some(name) => one(&VOLUMES, &client.volume(name).await?, self.format),
                 None => self.list(&VOLUMES, kind).await,
             },
+            Kind::Services => match object {
+                Some(name) => one(&SERVICES, &client.service(name).await?, self.format),
+                None => self.list(&SERVICES, kind).await,
+            },
+            Kind::Tasks => {
+                let service = object.context("name a service, as in `berth get tasks web`")?;
+                let page =
+                    async |query: &ListQuery, _: &ListOptions| client.tasks(service, query).await;
+                self.render_pages(&TASKS, kind, page).await
+            }
+            Kind::Secrets => self.secrets(&SECRETS, kind, SecretKind::Secret).await,
+            Kind::Configs => self.secrets(&CONFIGS, kind, SecretKind::Config).await,
         }
+    }
+
+    async fn secrets(
+        &self,
+        columns: &Columns<SecretView>,
+        kind: Kind,
+        stored: SecretKind,
+    ) -> Result<String> {
+        if let Some(name) = &self.object {
+            return one(columns, &self.client.secret(stored, name).await?, self.format);
+        }
+        let page = async |query: &ListQuery, options: &ListOptions| {
+            self.client.secrets(stored, query, options).await
+        };
+        self.render_pages(columns, kind, page).await
     }
 
     /// Fetches the pod whose container VM has this name, id or id prefix.

@@ -36,12 +36,14 @@ pub struct Arguments {
 
 pub async fn run(Arguments { kind, name, connection }: Arguments) -> Result<()> {
     ensure!(kind != Kind::Cell, "use `berth status` for the cell");
+    ensure!(kind != Kind::Tasks, "a task is a container VM; use `berth describe container-vm`");
     let client = connection.client()?;
     let mut object = get::object(&client, kind, &name).await?;
     // Choose the id whose events are shown. A migration has no events of its own, so use the id of
     // the migrated container VM.
     let id = object["id"].as_str().or(object["container"].as_str());
-    let recent = match id.filter(|_| kind != Kind::EndpointNetworks) {
+    let without_events = [Kind::EndpointNetworks, Kind::Services, Kind::Secrets, Kind::Configs];
+    let recent = match id.filter(|_| !without_events.contains(&kind)) {
         Some(id) => client.newest_events(Some(id), EVENTS_MAX).await?.items,
         None => Vec::new(),
     };
@@ -55,6 +57,10 @@ pub async fn run(Arguments { kind, name, connection }: Arguments) -> Result<()> 
     }
     if kind == Kind::ContainerVms {
         summarize_settings(&mut object)?;
+    }
+    // The environment can contain secrets.
+    if let Some(spec) = object.get_mut("spec").and_then(Value::as_object_mut) {
+        spec.remove("environment");
     }
     let mut text = String::new();
     fields(&mut text, &without_revisions(object), 0);

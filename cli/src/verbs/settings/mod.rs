@@ -16,7 +16,7 @@ use serde_yaml_ng::Mapping;
 use std::path::PathBuf;
 
 /// Each kind of object in a file, with the name of its list in the API.
-const KINDS: [(&str, &str); 7] = [
+const KINDS: [(&str, &str); 8] = [
     ("cluster", "clusters"),
     ("host", "hosts"),
     ("endpoint", "endpoints"),
@@ -24,12 +24,13 @@ const KINDS: [(&str, &str); 7] = [
     ("volume-schedule", "volume_schedules"),
     ("container-network", "container_networks"),
     ("rule", "rules"),
+    ("service", "services"),
 ];
 
 /// Create or replace settings from YAML or JSON files.
 ///
 /// The files describe clusters with their policies, endpoints, volume stores, volume schedules,
-/// container networks and rules. The whole input is checked before anything changes.
+/// container networks, rules and services. The whole input is checked before anything changes.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
     berth apply -f cell.yaml --dry-run\n  \

@@ -5,7 +5,6 @@ use super::volumes::cut_power;
 use crate::vm::dhcp_leases::NicLeases;
 use crate::vm::disk_claim::DiskClaim;
 use crate::vm::guest_link::{self, GuestEvent};
-use crate::vm::guest_spec;
 use crate::vm::lifecycle::{
     GuestAgentEvent, HypervisorEvent, LifecycleEvent, LifecycleState, PowerOffCause, PreviousState,
 };
@@ -14,12 +13,15 @@ use crate::vm::records::{self, off_thread};
 use crate::vm::translation::{
     agent_status_event, find_previous_run, not_started, setup_failed, start_failure, vm_sample,
 };
+use crate::vm::{guest_spec, secrets};
 use crate::{output, volumes};
 use actix::prelude::*;
 use berth_model::guest::{GuestStatus, HostToGuest};
-use berth_model::{Limits, LogDriver};
+use berth_model::secret::{Plaintext, SecretMount};
+use berth_model::{Limits, LogDriver, SecretId};
 use berth_node_hypervisor::{LaunchError, RunningVm};
 use rand::RngCore as _;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -287,36 +289,45 @@ impl VmActor {
     pub(super) fn set_up(&mut self, context: &mut Context<Self>) {
         self.record_start_phase("boot");
         let join = self.join();
-        if self.settings.volumes.is_empty() && join.is_none() {
-            return self.send_setup(context);
+        let mounts = guest_spec::mounts(&self.settings);
+        let needed: BTreeSet<SecretId> = SecretMount::among(&mounts).map(|it| it.secret).collect();
+        if self.settings.volumes.is_empty() && join.is_none() && needed.is_empty() {
+            return self.send_setup(Vec::new(), context);
         }
+        // Give up before the setup's own deadline, whose error would not name the cause.
+        let timeout = self.deadlines.setup / 2;
+        let received = secrets::receive(needed, self.orders_receiver.clone(), timeout);
         let claim = self.claim_volumes();
         let ready = async move {
             let leases = match join {
                 Some(join) => join.await,
                 None => NicLeases::default(),
             };
-            claim.await.map(|()| leases)
+            claim.await.map_err(|error| error.to_string())?;
+            Ok::<_, String>((leases, received.await?))
         };
         context.spawn(ready.into_actor(self).map(|ready, actor, context| match ready {
-            Ok(leases) => {
+            Ok((leases, files)) => {
                 actor.leases = leases;
-                actor.send_setup(context);
+                actor.send_setup(files, context);
             }
-            Err(error) => {
-                let exit = setup_failed(&error.to_string());
+            Err(reason) => {
+                let exit = setup_failed(&reason);
                 actor.event(LifecycleEvent::Agent(GuestAgentEvent::StartFailed(exit)), context);
             }
         }));
     }
 
-    fn send_setup(&mut self, context: &mut Context<Self>) {
+    fn send_setup(&mut self, files: Vec<(SecretId, Plaintext)>, context: &mut Context<Self>) {
         let mut bytes = vec![0; 64];
         rand::rng().fill_bytes(&mut bytes);
         let spec = guest_spec::guest_spec(&self.settings, self.hypervisor.log_limit());
         self.send_to_guest(guest_link::time(), context);
         self.send_to_guest(HostToGuest::Entropy { bytes }, context);
         self.send_nics(context);
+        if !files.is_empty() {
+            self.request(guest_link::GuestLinkRequest::Secrets(files), context);
+        }
         self.send_to_guest(HostToGuest::Setup(Box::new(spec)), context);
     }
 

@@ -31,15 +31,16 @@ use super::exec::{ExecReceivers, ExecSink, ExecSinks};
 use berth_model::container::exec::ToExec;
 use berth_model::guest::{
     CLOCKS_SINCE, DEVICES_SINCE, ExitStatus, FILE_DISKS_SINCE, FILES_SINCE, GuestNics, GuestStatus,
-    HostToGuest, NICS_SINCE, PROTOCOL_MAX, PROTOCOL_MIN, SHARED_VOLUMES_SINCE, StartFailure,
-    VOLUMES_SINCE,
+    HostToGuest, NICS_SINCE, PROTOCOL_MAX, PROTOCOL_MIN, SECRETS_SINCE, SHARED_VOLUMES_SINCE,
+    StartFailure, VOLUMES_SINCE,
 };
 use berth_model::handover::AgentLink;
 use berth_model::migration::MigrationNumber;
+use berth_model::secret::{Plaintext, SecretMount};
 use berth_model::shared_volume::storage_links;
 use berth_model::stream::Sample;
 use berth_model::volume::Mount;
-use berth_model::{HealthReport, Limits, VolumeId};
+use berth_model::{HealthReport, Limits, SecretId, VolumeId};
 use berth_node_hypervisor::{GuestStream, RunningVm};
 use berth_wire::channel::Endpoint;
 use bytes::Bytes;
@@ -71,6 +72,9 @@ const OLDER_THAN_SHARED_VOLUMES: &str = "the guest agent is too old to support s
 const OLDER_THAN_FILES: &str = "the guest agent is too old to support bind mounts and privileged containers; run `berth assets` \
      on the host and restart the node";
 
+const OLDER_THAN_SECRETS: &str = "the guest agent is too old to support secrets and configs; run `berth assets` on the host \
+     and restart the node";
+
 /// A request to the guest agent.
 #[derive(Debug)]
 pub enum GuestLinkRequest {
@@ -80,6 +84,8 @@ pub enum GuestLinkRequest {
         columns: u16,
     },
     Freeze(bool),
+    /// See [`HostToGuest::Secret`]. One request has them all, so that `Setup` cannot overtake any.
+    Secrets(Vec<(SecretId, Plaintext)>),
     Limit(Box<Limits>),
     Sample(oneshot::Sender<Sample>),
     /// See [`HostToGuest::FreezeVolume`].
@@ -351,6 +357,9 @@ impl GuestLinkTask {
         let is_newer = |text: &String| matches!(Mount::read(text), Mount::Volume(mount) if mount.found.as_ref().is_some_and(|it| it.file_disk_directory().is_some()));
         if self.is_older_than(FILE_DISKS_SINCE) && mounts.iter().any(is_newer) {
             return Some(OLDER_THAN_FILES);
+        }
+        if self.is_older_than(SECRETS_SINCE) && SecretMount::among(mounts).next().is_some() {
+            return Some(OLDER_THAN_SECRETS);
         }
         let has_nics = !self.nics.is_empty();
         (self.is_older_than(NICS_SINCE) && has_nics).then_some(OLDER_THAN_NETWORKS)

@@ -5,8 +5,8 @@ use berth_model::container::exec::{FromExec, ToExec};
 use berth_model::container::guest_operation::GuestOperation;
 use berth_model::files::FilesOperation;
 use berth_model::guest::{
-    FILES_SINCE, FLUSH_SINCE, HALTS_SINCE, HostToGuest, NICS_SINCE, STDIN_DATA_MAX, StartFailure,
-    Stdio, VOLUMES_SINCE, WATCHERS_SINCE,
+    FILES_SINCE, FLUSH_SINCE, HALTS_SINCE, HostToGuest, NICS_SINCE, SECRETS_SINCE, STDIN_DATA_MAX,
+    StartFailure, Stdio, VOLUMES_SINCE, WATCHERS_SINCE,
 };
 use berth_wire::codec;
 use bytes::Bytes;
@@ -69,6 +69,12 @@ impl GuestLinkTask {
                 self.frozen = Some(frozen);
                 if self.running {
                     self.waiting.push_back(HostToGuest::Freeze { frozen });
+                }
+            }
+            GuestLinkRequest::Secrets(files) => {
+                if !self.is_older_than(SECRETS_SINCE) {
+                    let message = |(id, data)| HostToGuest::Secret { id, data };
+                    self.waiting.extend(files.into_iter().map(message));
                 }
             }
             GuestLinkRequest::Limit(limits) => {

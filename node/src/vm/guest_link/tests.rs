@@ -110,6 +110,22 @@ fn older_agent_refuses_setup_with_nics() {
 }
 
 #[test]
+fn older_agent_gets_no_secrets_and_refuses_setup() {
+    let (id, data) = (SecretId::from_bytes([1; 32]), Plaintext::new(b"hunter2"));
+    let mount = SecretMount { secret: id, path: "/p".to_owned(), uid: 0, gid: 0, mode: 0o444 };
+    let mounts = [Mount::Secret(mount).text()];
+    let message = HostToGuest::Secret { id, data: data.clone() };
+    for (last, refused, expected) in
+        [(SECRETS_SINCE - 1, Some(OLDER_THAN_SECRETS), vec![]), (PROTOCOL_MAX, None, vec![message])]
+    {
+        let (mut link, mut agent) = connected(PROTOCOL_MIN..=last);
+        link.enqueue(GuestLinkRequest::Secrets(vec![(id, data.clone())]));
+        assert_eq!(link.unsupported_feature(&mounts), refused);
+        assert_eq!(delivered_messages(&mut link, &mut agent), expected);
+    }
+}
+
+#[test]
 fn volume_thaw_is_answered_only_by_thaw_confirmation() {
     let volume = VolumeId::from_bytes([1; 16]);
     let freeze = |link: &mut GuestLinkTask, seconds| {

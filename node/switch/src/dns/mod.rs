@@ -1,7 +1,7 @@
 //! The DNS server that container VMs reach at their network's gateway.
 //!
 //! ```text
-//!  query ──► a neighbour's name or address? ──► answer from the directory, TTL 5 s
+//!  query ──► a neighbour or a service? ──► answer from the directory, TTL 5 s
 //!        └─► any other name? ──► the container's name servers, or the host's
 //! ```
 //!
@@ -99,8 +99,8 @@ impl DnsServer {
         Arc::clone(last.insert(index))
     }
 
-    /// Answers a DNS query about a container that shares a network with the querying container.
-    /// Returns `None` for any other query.
+    /// Answers a DNS query about a container or service that shares a network with the querying
+    /// container. Returns `None` for any other query.
     fn neighbours(
         &self,
         index: &NameIndex,
@@ -120,9 +120,11 @@ impl DnsServer {
             let name = Name::from_labels(name.split('.').map(str::as_bytes)).ok()?;
             return Some(vec![record(RData::PTR(PTR(name)))]);
         }
-        let mut addresses = visible.addresses(&normalized_name(&question.name));
+        let name = normalized_name(&question.name);
+        let mut addresses = visible.addresses(&name);
         if addresses.is_empty() {
-            return None;
+            // An outside server must not answer for a service that has no backends.
+            return visible.exists(&name).then(Vec::new);
         }
         let wants = |kind| [kind, RecordType::ANY].contains(&question.query_type);
         // Resolvers send A and AAAA queries in pairs, so advance the round-robin counter only for A

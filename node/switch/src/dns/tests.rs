@@ -2,9 +2,10 @@
 
 use super::*;
 use berth_model::network::{Directory, LinkTarget, Neighbour};
+use berth_model::service::{Backend, BackendNic, Frontend, ServiceDirectory, VirtualAddress};
 use berth_model::{
-    ContainerId, EndpointId, HostId, Meta, Network, NetworkId, Nic, Rates, SwitchAddress,
-    Timestamp, Trust,
+    ContainerId, EndpointId, HostId, Meta, Network, NetworkId, Nic, Rates, ServiceId,
+    SwitchAddress, Timestamp, Trust,
 };
 use hickory_proto::op::Query;
 use std::collections::BTreeMap;
@@ -107,9 +108,33 @@ fn state() -> NetworkState {
             .map(|(socket_id, nic_socket)| (socket_id.to_owned(), nic_socket))
             .into(),
         directory,
+        services: Arc::new(services(at)),
         way_out: true,
         ..NetworkState::default()
     }
+}
+
+/// Services on `front`: `api` has a virtual IP and the alias `web-2`, `pool` has only a suspect
+/// backend, and `idle` has none.
+fn services(at: SwitchAddress) -> ServiceDirectory {
+    let (front, address) = (network(FRONT, "Front", 1), |last: u8| Ipv4Addr::new(172, 18, 1, last));
+    let mut services = ServiceDirectory::default();
+    for (number, names, virtual_ip, backends) in [
+        (1, vec!["api", "web-2"], Some(address(100)), vec![(10, false), (11, false), (12, true)]),
+        (2, vec!["pool"], None, vec![(20, true)]),
+        (3, vec!["idle"], None, vec![]),
+    ] {
+        let id = ServiceId::from_bytes([number; 32]);
+        let names = names.into_iter().map(str::to_owned).collect();
+        let addresses = vec![VirtualAddress { network: FRONT, address: virtual_ip, names }];
+        services.frontends.insert(id, Frontend { addresses, ..Frontend::default() });
+        for (last, is_suspect) in backends {
+            let (subnet, gateway, address) = (front.subnet, front.gateway, address(last));
+            let nics = vec![BackendNic { network: FRONT, subnet, gateway, address, mac: [2; 6] }];
+            services.backends.insert((id, container(last)), Backend { at, nics, is_suspect });
+        }
+    }
+    services
 }
 
 fn query(name: &str, kind: RecordType) -> Vec<u8> {
@@ -164,6 +189,29 @@ async fn neighbour_names_resolve_only_on_attached_networks() {
     for (nic_socket, name) in [("front", "secret."), ("front", "db.back."), ("front", "cache.")] {
         let (code, _) = ask(&dns, nic_socket, name, RecordType::A).await;
         assert_eq!(code, ResponseCode::ServFail, "{nic_socket} {name}");
+    }
+}
+
+#[actix_rt::test]
+async fn service_names_resolve_to_virtual_ip_or_backends_on_their_networks() {
+    let dns = server_without_upstream();
+    for (name, kind, expected) in [
+        ("api.", RecordType::A, &["172.18.1.100"][..]),
+        ("API.front.", RecordType::A, &["172.18.1.100"]),
+        ("api.", RecordType::AAAA, &[]),
+        // A container has this name too.
+        ("web-2.", RecordType::A, &["172.18.1.100"]),
+        ("tasks.api.", RecordType::A, &["172.18.1.10", "172.18.1.11"]),
+        ("pool.", RecordType::A, &["172.18.1.20"]),
+        ("idle.", RecordType::A, &[]),
+        ("tasks.idle.front.", RecordType::A, &[]),
+        ("100.1.18.172.in-addr.arpa.", RecordType::PTR, &["api.Front."]),
+    ] {
+        let (code, mut found) = ask(&dns, "front", name, kind).await;
+        found.sort();
+        assert_eq!(code, ResponseCode::NoError, "{name} {kind}");
+        assert_eq!(found, expected, "{name} {kind}");
+        assert_eq!(ask(&dns, "internal", name, kind).await.0, ResponseCode::ServFail, "{name}");
     }
 }
 

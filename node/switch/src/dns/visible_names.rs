@@ -1,10 +1,10 @@
-//! The container names that a container VM may resolve on its networks, taken from the network
-//! state. Pure, except for reading the host's addresses.
+//! The names of containers and services that a container VM may resolve on its networks, taken from
+//! the network state. Pure, except for reading the host's addresses.
 
 use super::index::NameIndex;
 use crate::gateway::{AddressClass, is_own};
 use crate::{NetworkState, NicSocketSpec};
-use berth_model::network::{LinkTarget, NameServers, Subnet6};
+use berth_model::network::{LinkTarget, NameServers};
 use berth_model::{Network, Nic};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -33,7 +33,7 @@ impl<'a> VisibleNames<'a> {
                     LinkTarget::Container(id) => self.index.of_container(nic.network, *id),
                     LinkTarget::Named(other) => self.index.find(nic.network, &other.to_lowercase()),
                 };
-                linked.extend(addresses(found, network(&self.index.state, nic)));
+                linked.extend(self.with_ipv6(found, network(&self.index.state, nic)));
             }
         }
         if !linked.is_empty() {
@@ -48,14 +48,27 @@ impl<'a> VisibleNames<'a> {
                 found.sort_unstable();
                 found.dedup();
             }
-            named.extend(addresses(found, Some(network)));
+            named.extend(self.with_ipv6(found, Some(network)));
         }
         named
     }
 
-    /// Reverse lookup: returns the name of the neighbour at `address`, as `<name>.<network>`.
+    /// Whether a lower-case name exists, even if it has no address now.
+    pub fn exists(self, name: &str) -> bool {
+        self.named_networks().any(|(nic, network)| {
+            let short = name.strip_suffix(&format!(".{}", network.name.to_lowercase()));
+            [Some(name), short].into_iter().flatten().any(|it| self.index.has_name(nic.network, it))
+        })
+    }
+
+    /// Reverse lookup: returns the neighbour or service at `address`, as `<name>.<network>`.
     pub fn name(self, address: IpAddr) -> Option<String> {
         self.named_networks().find_map(|(nic, network)| {
+            if let IpAddr::V4(address) = address
+                && let Some(service) = self.index.service_at(nic.network, address)
+            {
+                return Some(format!("{service}.{}", network.name));
+            }
             let address = match address {
                 IpAddr::V4(address) => address,
                 IpAddr::V6(address) => network.subnet6?.embedded_ipv4(address)?,
@@ -66,6 +79,16 @@ impl<'a> VisibleNames<'a> {
         })
     }
 
+    /// Adds the IPv6 address of each member. A virtual IP has none.
+    fn with_ipv6(self, found: Vec<Ipv4Addr>, on: Option<&Network>) -> Vec<Addresses> {
+        let ipv6_of = |ipv4: Ipv4Addr| -> Option<Ipv6Addr> {
+            let network = on?;
+            let subnet = network.subnet6?;
+            self.index.service_at(network.id, ipv4).is_none().then(|| subnet.of(ipv4))
+        };
+        found.into_iter().map(|ipv4| Addresses { ipv4, ipv6: ipv6_of(ipv4) }).collect()
+    }
+
     /// The attached networks on which names resolve. As in Docker, this excludes the default
     /// network.
     fn named_networks(self) -> impl Iterator<Item = (&'a Nic, &'a Network)> {
@@ -74,11 +97,6 @@ impl<'a> VisibleNames<'a> {
         let networks = nics.filter_map(move |nic| Some((nic, network(state, nic)?)));
         networks.filter(|(_, network)| !network.is_default())
     }
-}
-
-fn addresses(found: Vec<Ipv4Addr>, on: Option<&Network>) -> impl Iterator<Item = Addresses> {
-    let subnet: Option<Subnet6> = on.and_then(|network| network.subnet6);
-    found.into_iter().map(move |ipv4| Addresses { ipv4, ipv6: subnet.map(|it| it.of(ipv4)) })
 }
 
 /// Returns the name servers to forward a container's queries to. An empty list selects the host's

@@ -7,6 +7,7 @@
 
 use crate::state::NicSocketSpec;
 use berth_model::network::{MTU, Network, Nic, Rates};
+use berth_model::service::Frontend;
 use berth_model::{NetworkId, Protocol, Subnet, Trust};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -36,7 +37,7 @@ pub struct NicPolicy {
 /// The kind of remote party that a NIC exchanges a packet with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PeerKind {
-    /// Another member of the same network.
+    /// Another member of the same network, directly or through a virtual IP.
     Peer,
     /// The network's gateway itself.
     Gateway,
@@ -87,6 +88,15 @@ impl NicPolicy {
         networks.iter().map(policy).collect()
     }
 
+    /// Lets a task's NIC accept connections at the ports that its service publishes.
+    pub fn add_service_ports(&mut self, frontend: &Frontend) {
+        if self.trust == Trust::Published && self.uplink.is_none() {
+            for &(published, port) in &frontend.ports {
+                self.published_ports.entry((published.protocol, port)).or_insert(port);
+            }
+        }
+    }
+
     /// Whether the NIC's frames can bypass the packet filter.
     pub fn is_open(&self) -> bool {
         self.trust == Trust::Open && !self.remaps_ports()
@@ -114,18 +124,20 @@ impl NicPolicy {
         match (by_gateway, self.gateways.contains(&other)) {
             (false, _) => PeerKind::Peer,
             (true, true) => PeerKind::Gateway,
+            // A gateway uses another address of the subnet only for a virtual IP, which connects
+            // two members. It replaces such an address if an outside client has it.
+            (true, false) if self.is_in_subnet(other) => PeerKind::Peer,
             (true, false) => PeerKind::Outside,
         }
     }
 
     fn is_on_link(&self, other: IpAddr) -> bool {
-        match other {
-            IpAddr::V4(other) => {
-                let is_within = self.subnet.is_some_and(|subnet| subnet.contains(other));
-                is_within || other.is_broadcast() || other.is_multicast()
-            }
-            IpAddr::V6(_) => false,
-        }
+        self.is_in_subnet(other)
+            || matches!(other, IpAddr::V4(other) if other.is_broadcast() || other.is_multicast())
+    }
+
+    fn is_in_subnet(&self, other: IpAddr) -> bool {
+        matches!(other, IpAddr::V4(other) if self.subnet.is_some_and(|it| it.contains(other)))
     }
 }
 

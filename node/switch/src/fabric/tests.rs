@@ -22,7 +22,7 @@ pub fn address(last: u8) -> Ipv4Addr {
     Ipv4Addr::new(10, 0, 0, last)
 }
 
-fn host(number: u8) -> SwitchAddress {
+pub fn host(number: u8) -> SwitchAddress {
     SwitchAddress { address: ([192, 0, 2, number], 7950).into(), key: [number; 32] }
 }
 
@@ -54,7 +54,7 @@ fn neighbour(last: u8, at: u8) -> Neighbour {
 /// Host 1: `a` has 10.0.0.2 on network 1 and 10.0.0.3 on network 2, `b` 10.0.0.4 and `c` 10.0.0.5 on network 1.
 /// Others on network 1: 10.0.0.6 and 10.0.0.7 at host 2, 10.0.0.8 at host 3, which is in another cluster. Port 80
 /// leads to 10.0.0.9 on network 3. Host 4 runs nothing.
-fn fabric() -> Fabric {
+pub fn fabric() -> Fabric {
     let mut state = NetworkState::default();
     state.cables.insert("a".into(), nic_socket(vec![nic(1, 2, 0), nic(2, 3, 1)]));
     state.cables.insert("b".into(), nic_socket(vec![nic(1, 4, 0)]));
@@ -92,7 +92,7 @@ fn ipv4(from: Ipv4Addr, to: Ipv4Addr) -> Vec<u8> {
 }
 
 /// Builds a frame from 10.0.0.`from` to the MAC `to`.
-fn frame(from: u8, to: [u8; 6]) -> Vec<u8> {
+pub fn frame(from: u8, to: [u8; 6]) -> Vec<u8> {
     framed(&ipv4(address(from), address(99)), mac_of(address(from)), to)
 }
 
@@ -111,7 +111,7 @@ fn check(socket_id: &str, frame: Vec<u8>, expected: Result<Vec<FrameRoute>, Drop
     );
 }
 
-fn arp_request(from: Ipv4Addr, wanted: Ipv4Addr) -> Vec<u8> {
+pub fn arp_request(from: Ipv4Addr, wanted: Ipv4Addr) -> Vec<u8> {
     arp_frame(ArpOperation::Request, from, wanted)
 }
 

@@ -14,10 +14,11 @@ use crate::datapath::Datapath;
 use crate::fabric::{Fabric, FrameRoute};
 use berth_model::NetworkId;
 use berth_model::network::SwitchAddress;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -25,6 +26,9 @@ use tokio::time::Instant;
 const DATAGRAM_FLOWS_MAX: usize = 1024;
 /// Packet queue capacity of one flow: a TCP window plus some slack.
 const QUEUE_CAPACITY: usize = 512;
+/// A guest that no directory lists counts as gone after this long without a packet. It has then
+/// missed at least two TCP keepalive probes.
+pub const KEPT_ROUTE_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// Key that groups flows by protocol and by the guest's network and address.
 type FlowOwner = (FlowProtocol, NetworkId, Ipv4Addr);
@@ -41,6 +45,8 @@ pub struct Flows {
 struct GuestFlows {
     /// The guest's host, or `None` if the guest is local.
     at: Option<SwitchAddress>,
+    /// Whether the fabric has a route to the guest only because of its flows.
+    is_route_kept: bool,
     flows: BTreeMap<FlowEnds, OpenFlow>,
 }
 
@@ -49,6 +55,8 @@ struct OpenFlow {
     packets: mpsc::Sender<QueuedPacket>,
     account: Arc<Account>,
     last_used: Instant,
+    /// See [`FlowHandle::keep_route`].
+    keeps_route: bool,
 }
 
 /// A packet queued for its flow's handler.
@@ -105,7 +113,8 @@ impl Flows {
             .map(|(route, _)| route);
         let account = self.budget.account(budget_owner(&flow, route.as_ref()));
         let mut open = self.lock();
-        let new = || GuestFlows { at: host(route.as_ref()), flows: BTreeMap::new() };
+        let at = host(route.as_ref());
+        let new = || GuestFlows { at, is_route_kept: false, flows: BTreeMap::new() };
         let guest = open.entry(flow_owner(&flow)).or_insert_with(new);
         if guest.flows.contains_key(&ends(&flow)) {
             return None;
@@ -126,9 +135,9 @@ impl Flows {
             return None;
         };
         let (sender, packets) = mpsc::channel(QUEUE_CAPACITY);
-        guest
-            .flows
-            .insert(ends(&flow), OpenFlow { packets: sender, account, last_used: Instant::now() });
+        let entry =
+            OpenFlow { packets: sender, account, last_used: Instant::now(), keeps_route: false };
+        guest.flows.insert(ends(&flow), entry);
         self.datapath.connections.fetch_add(1, Ordering::Relaxed);
         Some(FlowHandle { flow, allowance, flows: Arc::clone(self), packets })
     }
@@ -141,6 +150,19 @@ impl Flows {
         {
             self.datapath.count_drop(reason);
         }
+    }
+
+    pub fn is_open(&self, flow: &Flow) -> bool {
+        let open = self.lock();
+        open.get(&flow_owner(flow)).is_some_and(|guest| guest.flows.contains_key(&ends(flow)))
+    }
+
+    /// Returns the guests that still answer on a flow that keeps its route.
+    pub fn routes_in_use(&self) -> BTreeSet<(NetworkId, Ipv4Addr)> {
+        let is_live = |it: &OpenFlow| it.keeps_route && it.last_used.elapsed() < KEPT_ROUTE_TIMEOUT;
+        let open = self.lock();
+        let guests = open.iter().filter(|(_, guest)| guest.flows.values().any(is_live));
+        guests.map(|(&(_, network, address), _)| (network, address)).collect()
     }
 
     /// Closes a flow that another host's gateway has taken over.
@@ -162,7 +184,11 @@ impl Flows {
                 return fabric.state().directory.neighbours.contains_key(&(network, address));
             };
             let before = std::mem::replace(&mut guest.at, host(Some(&route)));
-            if let Some(now) = guest.at.filter(|_| guest.at != before) {
+            // At the end of a migration, the new host is asked to forget the flows of a guest that
+            // the directory here does not list. Announce them again if their route is kept.
+            let is_kept = fabric.kept_routes().contains_key(&(network, address));
+            let was_kept = std::mem::replace(&mut guest.is_route_kept, is_kept);
+            if let Some(now) = guest.at.filter(|_| guest.at != before || (is_kept && !was_kept)) {
                 let flows = guest.flows.keys();
                 let flows = flows.map(|&(guest, remote)| Flow { kind, network, guest, remote });
                 moved.entry((now, network)).or_default().extend(flows);
@@ -191,6 +217,15 @@ impl FlowHandle {
 
     pub fn send_to_guest(&self, packet: &[u8]) {
         self.flows.send_to_guest(&self.flow, packet);
+    }
+
+    /// Makes the flow outlast the directory's route to its guest, for as long as the guest answers.
+    pub fn keep_route(&self) {
+        let mut open = self.flows.lock();
+        let guest = open.get_mut(&flow_owner(&self.flow));
+        if let Some(entry) = guest.and_then(|guest| guest.flows.get_mut(&ends(&self.flow))) {
+            entry.keeps_route = true;
+        }
     }
 
     pub fn flows(&self) -> &Arc<Flows> {

@@ -3,7 +3,7 @@
 //! ```text
 //!  guest packet ─► known flow?                ─► tcp, udp, echo, published
 //!             └─► flow of another gateway?    ─► return path ─► that host
-//!             └─► new flow                    ─► rules: DNS, published port, outside, or refuse
+//!             └─► new flow                    ─► rules: DNS, service, port, outside, or refuse
 //! ```
 //!
 //! Guarantees:
@@ -13,6 +13,7 @@
 //!
 //! There is no packet-level NAT. The gateway terminates each connection and opens its own socket.
 
+mod balancer;
 mod budget;
 mod echo;
 mod flow_notices;
@@ -35,14 +36,16 @@ pub use reach::{AddressClass, EgressPolicy};
 
 use super::datapath::Datapath;
 use super::dns::DnsServer;
+use super::fabric::services::ServiceTarget;
 use super::fabric::{Fabric, MigrationRole};
+use balancer::Balancer;
 use berth_model::NetworkId;
 use berth_model::network::{Nic, PortTarget, SwitchAddress};
 use flows::Flows;
 use fragments::Fragments;
 use packets::{Flow, FlowProtocol};
 use published::Published;
-use return_paths::ReturnPaths;
+use return_paths::{FlowEnd, ReturnPaths};
 use rules::{DNS_PORT, FlowVerdict, GatewayRules};
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -58,7 +61,8 @@ pub struct Gateway {
     flows: Arc<Flows>,
     fragments: Fragments,
     dns: Arc<DnsServer>,
-    return_paths: ReturnPaths,
+    return_paths: Arc<ReturnPaths>,
+    balancer: Arc<Balancer>,
     published: Published,
     view: RwLock<GatewayView>,
     /// Allows guests to connect to loopback addresses. Only tests set this, because their servers
@@ -85,6 +89,7 @@ pub enum Origin {
 enum RemoteEnd {
     Outside,
     Published(PortTarget),
+    Service(Arc<Balancer>, ServiceTarget),
     Dns(DnsQueries),
 }
 
@@ -113,9 +118,30 @@ impl Gateway {
         let rules = GatewayRules::new(&datapath.fabric(), loopback);
         let view = RwLock::new(GatewayView { rules, attached_at: BTreeMap::new() });
         let flows = Flows::new(datapath);
-        let published = Published::new(Arc::clone(&flows), publishing);
-        let (fragments, return_paths) = (Fragments::default(), ReturnPaths::default());
-        Arc::new(Gateway { flows, fragments, dns, return_paths, published, view, loopback })
+        let (fragments, return_paths) = (Fragments::default(), Arc::new(ReturnPaths::default()));
+        let balancer = Balancer::new(Arc::clone(&flows), Arc::clone(&return_paths));
+        let published = Published::new(Arc::clone(&flows), Arc::clone(&balancer), publishing);
+        Arc::new(Gateway {
+            flows,
+            fragments,
+            dns,
+            return_paths,
+            balancer,
+            published,
+            view,
+            loopback,
+        })
+    }
+
+    /// Adds the routes that the open connections of services need to the datapath's next fabric.
+    pub fn keep_routes(&self, next: &mut Fabric) {
+        next.keep_routes(&self.flows.datapath().fabric(), self.flows.routes_in_use());
+    }
+
+    /// Whether the fabric has a kept route that no connection needs any more.
+    pub fn has_unused_routes(&self) -> bool {
+        let (fabric, in_use) = (self.flows.datapath().fabric(), self.flows.routes_in_use());
+        fabric.kept_routes().keys().any(|guest| !in_use.contains(guest))
     }
 
     /// Applies a new network state: updates the listeners of published ports, closes the flows of
@@ -126,6 +152,7 @@ impl Gateway {
         for ((host, network), flows) in self.flows.follow(fabric) {
             self.announce_flows(&host, network, &flows);
         }
+        self.balancer.follow(fabric.services());
         self.published.follow(fabric);
     }
 
@@ -155,6 +182,7 @@ impl Gateway {
         match origin {
             Origin::NicSocket(socket_id) => match self.return_path(&socket_id, &flow, packet) {
                 Some(host) if flow.kind == FlowProtocol::Tcp => {
+                    self.return_paths.track(&flow, FlowEnd::Guest, packet);
                     self.flows.datapath().to_gateway(&host, network, packet);
                 }
                 Some(host) => self.forward_to_host(&host, network, packet),
@@ -172,7 +200,22 @@ impl Gateway {
         if let Some(flow) = Flow::received(network, packet) {
             self.flows.close(&flow);
             self.return_paths.record(flow, host);
+            self.return_paths.track(&flow, FlowEnd::Gateway, packet);
         }
+    }
+
+    /// Whether `host`'s gateway opens or resets a connection to a local backend, with addresses and
+    /// ports that another gateway is using. Gateways choose source ports independently, so such a
+    /// packet must be dropped. The sender then tries another port.
+    pub fn is_collision(&self, host: &SwitchAddress, network: NetworkId, packet: &[u8]) -> bool {
+        if !packets::segment(packet).is_some_and(|it| it.rst() || (it.syn() && !it.ack())) {
+            return false;
+        }
+        let Some(flow) = Flow::received(network, packet) else { return false };
+        let fabric = self.flows.datapath().fabric();
+        fabric.services().is_local_backend(network, flow.guest_ipv4())
+            && (self.flows.is_open(&flow)
+                || self.return_paths.holder(&flow).is_some_and(|holder| holder != *host))
     }
 
     /// Forgets the flows of a local NIC that `host`'s gateway has closed.
@@ -227,6 +270,7 @@ impl Gateway {
         let remote = match verdict {
             FlowVerdict::Outside => RemoteEnd::Outside,
             FlowVerdict::Published(target) => RemoteEnd::Published(target),
+            FlowVerdict::Service(target) => RemoteEnd::Service(Arc::clone(&self.balancer), target),
             FlowVerdict::Dns => {
                 let (dns, datapath) = (Arc::clone(&self.dns), Arc::clone(self.flows.datapath()));
                 RemoteEnd::Dns(DnsQueries { dns, datapath, socket_id })
@@ -240,6 +284,9 @@ impl Gateway {
             FlowVerdict::Refused => return self.refuse(&flow, packet),
         };
         let Some(handle) = self.flows.open(flow) else { return self.refuse(&flow, packet) };
+        if matches!(remote, RemoteEnd::Service(..)) {
+            handle.keep_route();
+        }
         self.flows.deliver(&flow, packet);
         match flow.kind {
             FlowProtocol::Tcp => actix_rt::spawn(tcp::serve(handle, remote)),

@@ -125,8 +125,13 @@ fn echo_ident(protocol: IpProtocol, content: &[u8]) -> Option<u16> {
 
 /// Whether `packet` is the initial SYN of a TCP connection.
 pub fn is_syn(packet: &[u8]) -> bool {
-    let header = content(packet).and_then(|content| TcpPacket::new_checked(content).ok());
-    header.is_some_and(|header| header.syn() && !header.ack())
+    segment(packet).is_some_and(|header| header.syn() && !header.ack())
+}
+
+/// Returns the TCP segment in an IP packet.
+pub fn segment(packet: &[u8]) -> Option<TcpPacket<&[u8]>> {
+    let parsed = parse(packet).filter(|parsed| parsed.protocol == IpProtocol::Tcp)?;
+    TcpPacket::new_checked(parsed.content).ok()
 }
 
 /// Returns the payload of an IP packet.

@@ -8,21 +8,25 @@
 //! - A wildcard port also listens on IPv6. IPv6 clients appear with the gateway's address.
 //! - A port that cannot be bound is retried every second. If several hosts share a machine, one
 //!   serves the port and another takes over when it stops.
+//! - A service's listener stays open while its backends change.
 //! - Ports that the host itself needs are never bound, because their service could not get them
 //!   back after a restart.
 
+use super::balancer::Balancer;
 use super::flows::{FlowHandle, Flows};
 use super::packets::{self, Flow, FlowProtocol, PACKET_MAX};
 use super::pktinfo::{self, DatagramAddresses};
+use super::udp::Callee;
 use super::{host_addresses, tcp, udp};
 use crate::fabric::Fabric;
-use berth_model::network::{HostPort, PortTarget, Protocol};
+use crate::fabric::services::ServiceTarget;
+use berth_model::network::{HostPort, PortTarget, Protocol, Subnet};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with, sockopt};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
@@ -57,27 +61,44 @@ pub struct PublishOptions {
 /// This host's listeners for published ports. A listener stops when its entry is removed.
 pub struct Published {
     flows: Arc<Flows>,
+    balancer: Arc<Balancer>,
     options: Arc<PublishOptions>,
-    served: Mutex<BTreeMap<HostPort, watch::Sender<PortTarget>>>,
+    served: Mutex<BTreeMap<HostPort, watch::Sender<Destination>>>,
+}
+
+/// The receiver of a published port's connections.
+#[derive(Clone, PartialEq, Eq)]
+enum Destination {
+    Guest(PortTarget),
+    Service(ServiceTarget),
 }
 
 impl Published {
-    pub fn new(flows: Arc<Flows>, options: PublishOptions) -> Published {
-        Published { flows, options: Arc::new(options), served: Mutex::default() }
+    pub fn new(flows: Arc<Flows>, balancer: Arc<Balancer>, options: PublishOptions) -> Published {
+        Published { flows, balancer, options: Arc::new(options), served: Mutex::default() }
     }
 
     /// Starts and stops listeners to match the published ports in the state. Open connections are
     /// unaffected.
     pub fn follow(&self, fabric: &Fabric) {
-        let ports = &fabric.state().directory.ports;
-        let is_here = |target: &PortTarget| !target.alone || fabric.is_own(&target.at);
+        let guests = fabric.state().directory.ports.iter();
+        let guests = guests.filter(|(_, target)| !target.alone || fabric.is_own(&target.at));
+        let guests = guests.map(|(port, target)| (*port, Destination::Guest(target.clone())));
+        let services = fabric.services().served_ports();
+        let services = services.map(|(port, target)| (port, Destination::Service(target)));
+        let ports: BTreeMap<HostPort, Destination> = services.chain(guests).collect();
         let mut served = self.served.lock().unwrap_or_else(PoisonError::into_inner);
-        served.retain(|port, _| ports.get(port).is_some_and(is_here));
-        for (port, target) in ports.iter().filter(|(_, target)| is_here(target)) {
+        served.retain(|port, _| ports.contains_key(port));
+        for (port, target) in &ports {
             if let Some(known) = served.get(port) {
                 known.send_if_modified(|known| {
                     // A guest that has only migrated keeps its clients' flows.
-                    let is_new = *target != PortTarget { at: target.at, ..known.clone() };
+                    if let (Destination::Guest(old), Destination::Guest(new)) =
+                        (&mut *known, target)
+                    {
+                        old.at = new.at;
+                    }
+                    let is_new = *known != *target;
                     known.clone_from(target);
                     is_new
                 });
@@ -86,10 +107,15 @@ impl Published {
             let (sender, target) = watch::channel(target.clone());
             let wildcard6 = port.address.is_unspecified().then_some(Ipv6Addr::UNSPECIFIED.into());
             for address in [Some(IpAddr::V4(port.address)), wildcard6].into_iter().flatten() {
-                let (address, protocol) = (SocketAddr::new(address, port.port), port.protocol);
-                let (flows, options) = (Arc::clone(&self.flows), Arc::clone(&self.options));
-                let target = target.clone();
-                actix_rt::spawn(PortListener { address, protocol, target, flows, options }.serve());
+                let listener = PortListener {
+                    address: SocketAddr::new(address, port.port),
+                    protocol: port.protocol,
+                    target: target.clone(),
+                    flows: Arc::clone(&self.flows),
+                    balancer: Arc::clone(&self.balancer),
+                    options: Arc::clone(&self.options),
+                };
+                actix_rt::spawn(listener.serve());
             }
             served.insert(*port, sender);
         }
@@ -108,32 +134,40 @@ pub fn connect_to_guest(
     target: &PortTarget,
     client: Option<SocketAddr>,
 ) -> Option<FlowHandle> {
+    let guest = SocketAddr::new(target.address.into(), target.port);
+    sources(target.subnet, target.gateway, client)
+        .find_map(|remote| flows.open(Flow { kind, network: target.network, guest, remote }))
+}
+
+/// Returns the source addresses to try for a flow to a guest in `subnet`: the client's address if
+/// it is usable, and then `own` with random ports.
+pub fn sources(
+    subnet: Subnet,
+    own: Ipv4Addr,
+    client: Option<SocketAddr>,
+) -> impl Iterator<Item = SocketAddr> {
     let replies_via_gateway = |address: IpAddr| match address {
         IpAddr::V4(near) => {
-            !(near.is_loopback()
-                || target.subnet.contains(near)
-                || host_addresses::is_local(address))
+            !(near.is_loopback() || subnet.contains(near) || host_addresses::is_local(address))
         }
         // The guest behind a published port is always reached over IPv4, so an IPv6 client's
         // address cannot be the source.
         IpAddr::V6(_) => false,
     };
-    let gateway = || SocketAddr::new(target.gateway.into(), rand::random_range(32_768..61_000));
-    let sources = client.filter(|client| replies_via_gateway(client.ip())).into_iter();
-    sources.chain(std::iter::repeat_with(gateway).take(16)).find_map(|remote| {
-        let guest = SocketAddr::new(target.address.into(), target.port);
-        flows.open(Flow { kind, network: target.network, guest, remote })
-    })
+    let random = move || SocketAddr::new(own.into(), rand::random_range(32_768..61_000));
+    let client = client.filter(|client| replies_via_gateway(client.ip()));
+    client.into_iter().chain(std::iter::repeat_with(random).take(16))
 }
 
 /// The listener of one published port.
 struct PortListener {
     address: SocketAddr,
     protocol: Protocol,
-    /// The guest address that the published port currently leads to. The channel closes when the
-    /// port is unpublished.
-    target: watch::Receiver<PortTarget>,
+    /// The guest or service that the published port currently leads to. The channel closes when
+    /// the port is unpublished.
+    target: watch::Receiver<Destination>,
     flows: Arc<Flows>,
+    balancer: Arc<Balancer>,
     options: Arc<PublishOptions>,
 }
 
@@ -216,10 +250,19 @@ impl PortListener {
     }
 
     fn admit(&self, stream: TcpStream, client: SocketAddr) {
-        if let Some(guest_flow) =
-            connect_to_guest(&self.flows, FlowProtocol::Tcp, &self.target.borrow(), Some(client))
-        {
-            actix_rt::spawn(tcp::relay_to_host_socket(guest_flow, tcp::Initiator::Remote, stream));
+        let guest_flow = match &*self.target.borrow() {
+            Destination::Guest(target) => {
+                connect_to_guest(&self.flows, FlowProtocol::Tcp, target, Some(client))
+            }
+            Destination::Service(target) => {
+                let balancer = Arc::clone(&self.balancer);
+                actix_rt::spawn(tcp::relay_to_service(balancer, *target, stream, client));
+                return;
+            }
+        };
+        if let Some(guest_flow) = guest_flow {
+            let connection = tcp::Connection::connect(guest_flow);
+            actix_rt::spawn(tcp::relay_to_host_socket(connection, stream));
         } else {
             let _gone = stream.set_zero_linger();
         }
@@ -264,23 +307,26 @@ impl PortListener {
         if clients.len() >= CLIENTS_MAX {
             clients.retain(|_, known| !known.is_closed());
         }
-        let guest_flow = connect_to_guest(
-            &self.flows,
-            FlowProtocol::Udp,
-            &self.target.borrow(),
-            Some(addresses.client),
-        );
-        let Some(guest_flow) = guest_flow else { return };
+        let client = Some(addresses.client);
+        let callee = match &*self.target.borrow() {
+            Destination::Guest(target) => {
+                connect_to_guest(&self.flows, FlowProtocol::Udp, target, client).map(Callee::guest)
+            }
+            Destination::Service(target) => {
+                Callee::backend(Arc::clone(&self.balancer), *target, client)
+            }
+        };
+        let Some(callee) = callee else { return };
         let (sender, datagrams) = mpsc::channel(QUEUE_CAPACITY);
         let _fits = sender.try_send(datagram);
         clients.insert(addresses, sender);
-        actix_rt::spawn(relay(guest_flow, Arc::clone(socket), addresses, datagrams));
+        actix_rt::spawn(relay(callee, Arc::clone(socket), addresses, datagrams));
     }
 }
 
 /// Relays datagrams between a client and the guest.
 async fn relay(
-    mut guest_flow: FlowHandle,
+    mut callee: Callee,
     socket: Arc<UdpSocket>,
     addresses: DatagramAddresses,
     mut datagrams: mpsc::Receiver<Vec<u8>>,
@@ -289,11 +335,9 @@ async fn relay(
         tokio::select! {
             datagram = datagrams.recv() => {
                 let Some(datagram) = datagram else { return };
-                if let Some(packet) = packets::udp(&guest_flow.flow, &datagram) {
-                    guest_flow.send_to_guest(&packet);
-                }
+                callee.send(&datagram);
             }
-            reply = guest_flow.receive() => {
+            reply = callee.receive() => {
                 let Some(reply) = reply else { return };
                 if let Some(content) = packets::datagram(&reply) {
                     let _lost = pktinfo::send_reply(&*socket, content, addresses);

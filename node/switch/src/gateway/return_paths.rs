@@ -7,7 +7,7 @@
 //! An entry lasts while either end sends a packet at least once a minute, which the gateways
 //! ensure.
 
-use super::packets::Flow;
+use super::packets::{self, Flow};
 use berth_model::network::{Nic, SwitchAddress};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -24,11 +24,25 @@ const SWEEP_SIZE_MIN: usize = 1024;
 #[derive(Default)]
 pub struct ReturnPaths(Mutex<ReturnPathTable>);
 
-/// The host that must receive the guest's replies on each flow, and the time at which the entry was
-/// last used.
+/// The end of a flow that sent a packet.
+#[derive(Clone, Copy)]
+pub enum FlowEnd {
+    Guest,
+    Gateway,
+}
+
+#[derive(Clone, Copy)]
+struct ReturnPath {
+    /// The host that must receive the guest's replies.
+    host: SwitchAddress,
+    last_used: Instant,
+    /// Whether each [`FlowEnd`] has closed its direction of a TCP connection.
+    closed: [bool; 2],
+}
+
 #[derive(Default)]
 struct ReturnPathTable {
-    hosts: BTreeMap<Flow, (SwitchAddress, Instant)>,
+    hosts: BTreeMap<Flow, ReturnPath>,
     /// Number of entries at which expired entries are next removed.
     sweep_threshold: usize,
 }
@@ -38,18 +52,40 @@ impl ReturnPaths {
     pub fn record(&self, flow: Flow, host: &SwitchAddress) {
         let mut table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
-        table.hosts.insert(flow, (*host, now));
+        let new = ReturnPath { host: *host, last_used: now, closed: [false; 2] };
+        let path = table.hosts.entry(flow).or_insert(new);
+        *path = if path.host == *host { ReturnPath { closed: path.closed, ..new } } else { new };
         if table.hosts.len() > table.sweep_threshold.max(SWEEP_SIZE_MIN) {
-            table.hosts.retain(|_, (_, last_used)| now - *last_used < IDLE_TIMEOUT);
+            table.hosts.retain(|_, path| now - path.last_used < IDLE_TIMEOUT);
             table.sweep_threshold = 2 * table.hosts.len();
         }
+    }
+
+    /// Records whether a packet opens or closes the TCP connection of a known flow.
+    pub fn track(&self, flow: &Flow, sender: FlowEnd, packet: &[u8]) {
+        let segment = packets::segment(packet).filter(|it| it.syn() || it.fin() || it.rst());
+        let Some(segment) = segment else { return };
+        let mut table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(path) = table.hosts.get_mut(flow) else { return };
+        if segment.syn() || segment.rst() {
+            path.closed = [segment.rst(); 2];
+        } else {
+            path.closed[sender as usize] = true;
+        }
+    }
+
+    /// Returns the host whose gateway is still using the addresses and ports of `flow`.
+    pub fn holder(&self, flow: &Flow) -> Option<SwitchAddress> {
+        let table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let path = table.hosts.get(flow)?;
+        (path.closed != [true; 2] && path.last_used.elapsed() < IDLE_TIMEOUT).then_some(path.host)
     }
 
     /// Removes the entries that lead from `nic` to `host`.
     pub fn forget(&self, host: &SwitchAddress, nic: &Nic) {
         let mut table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        table.hosts.retain(|flow, (to, _)| {
-            to != host || (flow.network, flow.guest_ipv4()) != (nic.network, nic.address)
+        table.hosts.retain(|flow, path| {
+            path.host != *host || (flow.network, flow.guest_ipv4()) != (nic.network, nic.address)
         });
     }
 
@@ -57,7 +93,7 @@ impl ReturnPaths {
     /// entry.
     pub fn host(&self, flow: &Flow) -> Option<SwitchAddress> {
         let mut table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let (host, last_used) = table.hosts.get_mut(flow)?;
+        let ReturnPath { host, last_used, .. } = table.hosts.get_mut(flow)?;
         let now = Instant::now();
         if now - *last_used >= IDLE_TIMEOUT {
             return None;

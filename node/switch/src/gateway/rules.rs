@@ -6,10 +6,12 @@
 //!   closed, except through published ports.
 //! - A guest on an internal network, or with a trust level that forbids it, reaches nothing
 //!   outside.
+//! - A virtual IP is reachable only from its network, at the trust levels that may reach peers.
 
 use super::packets::{Flow, FlowProtocol};
 use super::reach::{AddressClass, EgressPolicy};
 use crate::fabric::Fabric;
+use crate::fabric::services::{ServiceTarget, Services};
 use crate::state::NetworkState;
 use berth_model::NetworkId;
 use berth_model::network::{HostPort, Network, Nic, PortTarget, Protocol, Trust};
@@ -25,6 +27,7 @@ const HOST_GATEWAY: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 2);
 /// The state from which the gateway decides where guests may connect.
 pub struct GatewayRules {
     state: Arc<NetworkState>,
+    services: Arc<Services>,
     egress_policy: EgressPolicy,
 }
 
@@ -36,14 +39,15 @@ pub enum FlowVerdict {
     /// The gateway answers the ping itself.
     Pong,
     Published(PortTarget),
+    Service(ServiceTarget),
     Outside,
     Refused,
 }
 
 impl GatewayRules {
     pub fn new(fabric: &Fabric, loopback: bool) -> GatewayRules {
-        let state = Arc::clone(fabric.state());
-        GatewayRules { egress_policy: EgressPolicy::new(&state, loopback), state }
+        let (state, services) = (Arc::clone(fabric.state()), Arc::clone(fabric.services()));
+        GatewayRules { egress_policy: EgressPolicy::new(&state, loopback), state, services }
     }
 
     /// Decides how to handle a new flow from a local VM. `is_own` checks whether this host owns an
@@ -68,6 +72,13 @@ impl GatewayRules {
         if to_gateway && flow.remote.port() == DNS_PORT {
             return FlowVerdict::Dns;
         }
+        if let Some(target) = self.virtual_ip(flow) {
+            return match flow.kind {
+                _ if trust == Trust::Outbound => FlowVerdict::Refused,
+                FlowProtocol::Echo => FlowVerdict::Pong,
+                FlowProtocol::Tcp | FlowProtocol::Udp => FlowVerdict::Service(target),
+            };
+        }
         if network.internal || trust == Trust::Peers {
             return FlowVerdict::Refused;
         }
@@ -81,9 +92,7 @@ impl GatewayRules {
             self.egress_policy.classify(&self.state, to, is_own)
         };
         match class {
-            AddressClass::Host => {
-                self.published(flow).map_or(FlowVerdict::Refused, FlowVerdict::Published)
-            }
+            AddressClass::Host => self.published(flow).unwrap_or(FlowVerdict::Refused),
             AddressClass::Outside if self.state.way_out => FlowVerdict::Outside,
             AddressClass::Outside | AddressClass::Closed => FlowVerdict::Refused,
         }
@@ -97,7 +106,14 @@ impl GatewayRules {
         Some((nic, network))
     }
 
-    fn published(&self, flow: &Flow) -> Option<PortTarget> {
+    fn virtual_ip(&self, flow: &Flow) -> Option<ServiceTarget> {
+        let IpAddr::V4(address) = flow.remote.ip() else { return None };
+        let service = self.services.at(flow.network, address)?;
+        let virtual_ip = Some((flow.network, address));
+        Some(ServiceTarget { service, virtual_ip, port: flow.remote.port() })
+    }
+
+    fn published(&self, flow: &Flow) -> Option<FlowVerdict> {
         let protocol = match flow.kind {
             FlowProtocol::Tcp => Protocol::Tcp,
             FlowProtocol::Udp => Protocol::Udp,
@@ -110,7 +126,9 @@ impl GatewayRules {
         };
         [Ipv4Addr::UNSPECIFIED, own].into_iter().find_map(|address| {
             let port = HostPort { protocol, port: flow.remote.port(), address };
-            self.state.directory.ports.get(&port).cloned()
+            let of_guest = self.state.directory.ports.get(&port).cloned();
+            let of_service = || self.services.port(&port).map(FlowVerdict::Service);
+            of_guest.map(FlowVerdict::Published).or_else(of_service)
         })
     }
 }

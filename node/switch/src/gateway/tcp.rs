@@ -11,23 +11,30 @@
 //! - A reset at one end resets the other.
 //! - A connection to a dead remote end closes within minutes.
 
+pub(super) mod race;
+mod splice;
+
+use super::balancer::Balancer;
 use super::budget::FlowAllowance;
 use super::flows::FlowHandle;
 use super::packets::Flow;
 use super::{DnsQueries, RemoteEnd, published};
 use crate::datapath::Datapath;
+use crate::fabric::services::ServiceTarget;
 use berth_model::NetworkId;
 use berth_model::network::MTU;
+use race::connect_to_service;
 use rustix::net::sockopt;
 use smoltcp::iface::{Config, Interface, PollResult, SocketHandle, SocketSet};
 use smoltcp::phy::{Checksum, Device, DeviceCapabilities, Medium, RxToken, TxToken};
 use smoltcp::socket::tcp::{RecvError, Socket, SocketBuffer, State};
 use smoltcp::time::Instant as Moment;
 use smoltcp::wire::{HardwareAddress, IpAddress, IpCidr};
+use splice::splice;
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -38,7 +45,7 @@ use tokio::io::{
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep};
 
-/// Size of the in-memory pipe for a connection whose two ends both terminate in the gateway.
+/// Size of the in-memory pipe between a connection and the DNS resolver.
 const PIPE_CAPACITY: usize = 16 << 10;
 /// Maximum TCP window. The user-space stack has no congestion control, and sends a whole window in
 /// one burst.
@@ -64,11 +71,14 @@ pub struct Connection {
     stack: Stack,
 }
 
-/// The end that opened a connection.
-#[derive(Clone, Copy)]
-pub enum Initiator {
-    Guest,
-    Remote,
+/// A guest's reaction to the gateway's SYN.
+enum Answer {
+    Accepted,
+    /// The guest sent a reset, has gone, or did not answer in time.
+    Refused,
+    /// The guest still has an earlier connection with the same ports, usually in TIME-WAIT. The
+    /// stack resets that connection, and repeats its SYN later.
+    PortInUse,
 }
 
 /// The connection ended before both directions had closed.
@@ -78,7 +88,7 @@ struct Reset;
 pub async fn serve(handle: FlowHandle, remote: RemoteEnd) {
     match remote {
         RemoteEnd::Outside => match TcpStream::connect(handle.flow.remote).await {
-            Ok(stream) => relay_to_host_socket(handle, Initiator::Guest, stream).await,
+            Ok(stream) => relay_to_host_socket(Connection::accept(handle), stream).await,
             Err(_) => refuse_syn(handle),
         },
         RemoteEnd::Published(target) => {
@@ -89,12 +99,12 @@ pub async fn serve(handle: FlowHandle, remote: RemoteEnd) {
             if !callee.wait_connected().await {
                 return refuse_syn(handle);
             }
-            let mut caller = Connection::accept(handle);
-            let (mut one, mut other) = duplex(PIPE_CAPACITY);
-            let ended = tokio::try_join!(caller.relay(&mut one), callee.relay(&mut other));
-            if ended.is_err() {
-                caller.abort();
-                callee.abort();
+            splice(Connection::accept(handle), callee).await;
+        }
+        RemoteEnd::Service(balancer, target) => {
+            match connect_to_service(&balancer, target, None).await {
+                Some(callee) => splice(Connection::accept(handle), callee).await,
+                None => refuse_syn(handle),
             }
         }
         RemoteEnd::Dns(queries) => {
@@ -109,15 +119,26 @@ pub async fn serve(handle: FlowHandle, remote: RemoteEnd) {
     }
 }
 
+/// Relays an outside client's connection to a backend of a service, or resets it.
+pub async fn relay_to_service(
+    balancer: Arc<Balancer>,
+    target: ServiceTarget,
+    stream: TcpStream,
+    client: SocketAddr,
+) {
+    match connect_to_service(&balancer, target, Some(client)).await {
+        Some(connection) => relay_to_host_socket(connection, stream).await,
+        None => {
+            let _gone = stream.set_zero_linger();
+        }
+    }
+}
+
 /// Relays between the guest and the host socket `stream`.
-pub async fn relay_to_host_socket(flow: FlowHandle, initiator: Initiator, mut stream: TcpStream) {
+pub async fn relay_to_host_socket(mut connection: Connection, mut stream: TcpStream) {
     // An error here means that the peer is gone, which the next read reports too.
     let _gone = stream.set_nodelay(true);
     let _gone = enable_keepalive(&stream);
-    let mut connection = match initiator {
-        Initiator::Guest => Connection::accept(flow),
-        Initiator::Remote => Connection::connect(flow),
-    };
     if connection.relay(&mut stream).await.is_err() {
         let _gone = stream.set_zero_linger();
     }
@@ -206,17 +227,33 @@ impl Connection {
     /// Waits for the guest to accept the connection. Returns `false` if the handshake fails.
     async fn wait_connected(&mut self) -> bool {
         loop {
+            match self.answer().await {
+                Answer::Accepted => return true,
+                Answer::Refused => return false,
+                Answer::PortInUse => {}
+            }
+        }
+    }
+
+    /// Sends the SYN, and waits for the guest's next reaction to it. Cancellation-safe.
+    async fn answer(&mut self) -> Answer {
+        let mut has_received = false;
+        loop {
             let delay = self.stack.poll();
             if self.stack.socket().may_send() {
-                return true;
+                return Answer::Accepted;
             }
             if self.stack.outcome().is_some() {
-                return false;
+                return Answer::Refused;
+            }
+            if has_received {
+                return Answer::PortInUse;
             }
             tokio::select! {
                 received = self.handle.receive() => {
-                    let Some(packet) = received else { return false };
+                    let Some(packet) = received else { return Answer::Refused };
                     self.stack.device.received.push_back(packet);
+                    has_received = true;
                 }
                 () = sleep(delay) => {}
             }
@@ -283,15 +320,19 @@ impl Stack {
         self.sockets.get_mut(self.socket)
     }
 
-    /// Processes received packets and sends pending packets. Returns the maximum delay until the
-    /// next call.
-    fn poll(&mut self) -> Duration {
+    fn advance_clock(&mut self) {
         // Do not advance the stack's clock in TIME-WAIT: leaving that state would discard data that
         // the remote end has not read yet.
         if self.socket().state() != State::TimeWait {
             let elapsed = self.started_at.elapsed().as_micros();
             self.now = Moment::from_micros(i64::try_from(elapsed).unwrap_or(i64::MAX));
         }
+    }
+
+    /// Processes received packets and sends pending packets. Returns the maximum delay until the
+    /// next call.
+    fn poll(&mut self) -> Duration {
+        self.advance_clock();
         let Stack { interface, sockets, device, now, .. } = self;
         // Each call to `interface.poll` sends one packet, so call it repeatedly.
         for _ in 0..PACKETS_PER_POLL_MAX {

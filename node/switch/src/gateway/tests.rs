@@ -24,6 +24,7 @@ use tokio::time::{sleep, timeout};
 
 mod migration;
 mod ports;
+mod services;
 mod verdicts;
 
 const NETWORK: NetworkId = NetworkId::from_bytes([1; 32]);

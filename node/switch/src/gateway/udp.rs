@@ -3,14 +3,18 @@
 //! Guarantees:
 //! - Only the endpoint that the guest sent to can reply.
 //! - A flow closes after one idle minute.
+//! - A flow to a service stays with one backend, until that is withdrawn or becomes suspect.
 
+use super::balancer::Balancer;
 use super::flows::FlowHandle;
-use super::packets::{self, Flow, PACKET_MAX};
+use super::packets::{self, Flow, FlowProtocol, PACKET_MAX};
 use super::{DnsQueries, RemoteEnd, published};
+use crate::fabric::services::{Member, ServiceTarget};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::UdpSocket;
 use tokio::task::coop::consume_budget;
@@ -19,6 +23,68 @@ use tokio::time::sleep;
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of pending DNS queries per guest port.
 const QUERIES_MAX: usize = 64;
+
+/// A flow that the gateway has opened to a guest, for a client of a published port or a service.
+pub struct Callee {
+    handle: FlowHandle,
+    balanced: Option<Balanced>,
+}
+
+/// The backend that a flow to a service uses, and the means to choose another.
+struct Balanced {
+    balancer: Arc<Balancer>,
+    target: ServiceTarget,
+    member: Member,
+    client: Option<SocketAddr>,
+}
+
+impl Callee {
+    pub fn guest(handle: FlowHandle) -> Callee {
+        Callee { handle, balanced: None }
+    }
+
+    /// Opens a flow to a backend. `client` is the address of an outside client.
+    pub fn backend(
+        balancer: Arc<Balancer>,
+        target: ServiceTarget,
+        client: Option<SocketAddr>,
+    ) -> Option<Callee> {
+        let member = balancer.pick(&target, &[], &[])?;
+        let handle = balancer.open(FlowProtocol::Udp, &target, &member, client)?;
+        Some(Callee { handle, balanced: Some(Balanced { balancer, target, member, client }) })
+    }
+
+    pub fn send(&mut self, content: &[u8]) {
+        self.replace_backend();
+        if let Some(packet) = packets::udp(&self.handle.flow, content) {
+            self.handle.send_to_guest(&packet);
+        }
+    }
+
+    /// Waits for the guest's next packet. Returns `None` if the flow was closed, and no other
+    /// backend takes it over.
+    pub async fn receive(&mut self) -> Option<Vec<u8>> {
+        loop {
+            let received = self.handle.receive().await;
+            if received.is_some() || !self.replace_backend() {
+                return received;
+            }
+        }
+    }
+
+    /// Moves the flow if its backend is withdrawn or suspect. Returns whether the flow has moved.
+    fn replace_backend(&mut self) -> bool {
+        if let Some(Balanced { balancer, target, member, client }) = &mut self.balanced
+            && let Some(next) = balancer.replacement(target, member)
+            && let Some(handle) = balancer.open(FlowProtocol::Udp, target, &next, *client)
+        {
+            *member = next;
+            self.handle = handle;
+            return true;
+        }
+        false
+    }
+}
 
 /// Relays a UDP flow that the guest opened.
 pub async fn serve(handle: FlowHandle, remote: RemoteEnd) {
@@ -32,6 +98,11 @@ pub async fn serve(handle: FlowHandle, remote: RemoteEnd) {
             let kind = handle.flow.kind;
             let callee = published::connect_to_guest(handle.flows(), kind, &target, None);
             if let Some(callee) = callee {
+                relay_between_guests(handle, Callee::guest(callee)).await;
+            }
+        }
+        RemoteEnd::Service(balancer, target) => {
+            if let Some(callee) = Callee::backend(balancer, target, None) {
                 relay_between_guests(handle, callee).await;
             }
         }
@@ -101,17 +172,23 @@ async fn connect(remote: SocketAddr) -> io::Result<UdpSocket> {
 }
 
 /// Relays datagrams between two guests.
-async fn relay_between_guests(mut one: FlowHandle, mut other: FlowHandle) {
+async fn relay_between_guests(mut caller: FlowHandle, mut callee: Callee) {
     loop {
-        let (received, to) = tokio::select! {
-            received = one.receive() => (received, &other),
-            received = other.receive() => (received, &one),
+        tokio::select! {
+            received = caller.receive() => {
+                let Some(received) = received else { return };
+                if let Some(content) = packets::datagram(&received) {
+                    callee.send(content);
+                }
+            }
+            reply = callee.receive() => {
+                let Some(reply) = reply else { return };
+                let content = packets::datagram(&reply);
+                if let Some(packet) = content.and_then(|it| packets::udp(&caller.flow, it)) {
+                    caller.send_to_guest(&packet);
+                }
+            }
             () = sleep(IDLE_TIMEOUT) => return,
-        };
-        let Some(received) = received else { return };
-        let content = packets::datagram(&received);
-        if let Some(packet) = content.and_then(|content| packets::udp(&to.flow, content)) {
-            to.send_to_guest(&packet);
         }
     }
 }

@@ -128,6 +128,7 @@ pub fn plan(
     }
     plan.add_local_vms(fabric);
     plan.add_remote_vms(fabric, &vxlan_peers);
+    plan.add_virtual_ips(fabric);
     let mut answers_arp = BTreeMap::new();
     for tap in plan.vms.values() {
         *answers_arp.entry(tap.number).or_insert(true) &= tap.first == FirstNicNetwork::Overlay;
@@ -258,6 +259,16 @@ impl KernelPlan {
                 bridge.fdb.insert(mac, backing);
             }
             bridge.neighbours.insert(address, mac);
+        }
+    }
+
+    /// Adds ARP entries that lead the virtual IPs of services to the gateway.
+    fn add_virtual_ips(&mut self, fabric: &Fabric) {
+        for (id, address) in fabric.services().virtual_ips() {
+            let Some(network) = fabric.state().directory.networks.get(&id) else { continue };
+            if let Some(bridge) = self.bridges.get_mut(&bridge_name(network.number)) {
+                bridge.neighbours.entry(address).or_insert(GATEWAY_MAC);
+            }
         }
     }
 }

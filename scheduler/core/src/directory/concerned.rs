@@ -2,7 +2,7 @@
 
 use super::{changes, clusters_in, port_peers};
 use crate::fleet::{Fleet, NetworkLocations};
-use berth_model::{Cluster, ClusterId, HostId, NetworkId};
+use berth_model::{Cluster, ClusterId, HostId, NetworkId, ServiceId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -14,11 +14,19 @@ pub fn hosts_concerned(fleet: &Fleet, seen: &mut NetworkLocations) -> BTreeSet<H
     if changes(&before.addresses, &seen.addresses).next().is_some() {
         return fleet.hosts().map(|host| host.id).collect();
     }
-    let clusters = affected_clusters(fleet, &before, seen);
+    let mut clusters = affected_clusters(fleet, &before, seen);
+    let (old, new) = (&before.services, &seen.services);
+    let frontends = changes(&old.frontends, &new.frontends).map(|(id, _)| id);
+    let backends = changes(&old.backends, &new.backends).map(|(id, _)| id);
+    let services: BTreeSet<ServiceId> = frontends.chain(backends).collect();
+    let versions = || services.iter().flat_map(|id| [(old, id), (new, id)]);
+    clusters.extend(clusters_in(fleet, versions().filter_map(|(it, id)| it.ingress.get(id))));
+    let frontends = versions().filter_map(|(it, id)| it.frontends.get(id));
+    let of_services = frontends.flat_map(|it| &it.addresses).map(|address| address.network);
     let members = clusters.into_iter().flat_map(|cluster| fleet.hosts_of(cluster));
     let neighbours = changes(&before.neighbours, &seen.neighbours).map(|((network, _), _)| network);
     let networks = changes(&before.networks, &seen.networks).map(|(network, _)| network);
-    let changed: BTreeSet<NetworkId> = neighbours.chain(networks).collect();
+    let changed: BTreeSet<NetworkId> = neighbours.chain(networks).chain(of_services).collect();
     let users = changed.into_iter().flat_map(|network| fleet.network_users(network));
     let vm_hosts = users.flat_map(|vm| {
         let target = fleet.migration_of(vm.id).map(|migration| migration.to);

@@ -15,10 +15,12 @@
 //! Does not: send; the session does.
 
 mod concerned;
+mod services;
 #[cfg(test)]
 mod tests;
 
 pub use concerned::hosts_concerned;
+pub use services::{SentServices, services_for};
 
 use crate::fleet::{Fleet, Members, PublishedPorts, ServingClusters, Switches, visit};
 use berth_model::network::{

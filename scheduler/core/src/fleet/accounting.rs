@@ -85,6 +85,7 @@ impl Fleet {
         let Some(before) = self.containers.get(&id).cloned() else { return };
         let mut after = ContainerVm::clone(&before);
         change(&mut after);
+        self.follow_task(at, &before, &mut after);
         after.meta.modified = at.index;
         self.container_out(at.index, &before, Some(&after));
         self.container_in(at.index, &after, Some(&before));

@@ -53,6 +53,7 @@ impl Fleet {
         self.check_record(at.endpoint, &record)?;
         let named = || set.kinds().chain(remove.iter().copied());
         check_fit(&record, named())?;
+        check_not_task(named())?;
         let before = self.extension(&record);
         let kept = before.iter().filter(|setting| !remove.contains(&setting.kind()));
         let after: Extension = kept.chain(set.iter()).cloned().collect();
@@ -126,6 +127,7 @@ impl Fleet {
                 let network = self.network(*id).filter(|_| id.shared_volume().is_none());
                 network.map(|network| network.meta.endpoint)
             }
+            Record::Service(id) => self.service(*id).map(|service| service.meta.endpoint),
             Record::VolumeStore(id, label) => operator(self.volume_store(*id, label).is_some()),
             Record::VolumeSchedule(id, name) => operator(self.volume_schedule(*id, name).is_some()),
         };
@@ -139,6 +141,7 @@ impl Fleet {
             Record::ContainerVm(id) => Rejection::NoSuchContainer(*id),
             Record::Rule(id) => Rejection::NoSuchRule(*id),
             Record::Network(id) => Rejection::NoSuchNetwork(id.to_string()),
+            Record::Service(id) => Rejection::NoSuchService(id.to_string()),
             Record::VolumeStore(_, label) => invalid("volume store", label, missing),
             Record::VolumeSchedule(_, name) => invalid("volume schedule", name, missing),
         })
@@ -155,6 +158,16 @@ impl Fleet {
                 .and_then(|()| extension.iter().try_for_each(|it| self.check_level(it.level())))
                 .map_err(|rejection| format!("{record:?} has settings: {rejection}"))
         })
+    }
+}
+
+/// Rejects a client's change of the setting that only the steps of a service may change.
+pub(super) fn check_not_task(
+    mut kinds: impl Iterator<Item = SettingKind>,
+) -> Result<(), Rejection> {
+    match kinds.any(|kind| kind == SettingKind::Task) {
+        true => Err(invalid("setting", "Task", "only a service can create or change its tasks")),
+        false => Ok(()),
     }
 }
 

@@ -359,6 +359,9 @@ impl Fleet {
         self.volume_stores.iter().for_each(|(key, one)| sum.add(volume_store(key, one)));
         self.volume_schedules.iter().for_each(|(key, one)| sum.add(volume_schedule(key, one)));
         self.networks.values().for_each(|one| sum.add(network(one)));
+        self.swarms.values().for_each(|one| sum.add(auxiliary_entry(one)));
+        self.services.values().for_each(|one| sum.add(auxiliary_entry(one)));
+        self.secrets.values().for_each(|one| sum.add(auxiliary_entry(one)));
         self.images.values().for_each(|one| sum.add(image(one)));
         for one in self.containers() {
             sum.add(container_creation(one));

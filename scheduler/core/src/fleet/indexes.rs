@@ -14,7 +14,7 @@ use super::network::leases::AddressLease;
 use super::network::neighbours::has_same_entries;
 use super::network::ports::{PublishedPorts, ServingClusters};
 use super::rules::{HostPosition, Levels, RuleMatch};
-use super::{Fleet, hash};
+use super::{Fleet, ServiceIndex, hash};
 use berth_model::network::{HostAddresses, Neighbour};
 use berth_model::{
     Bytes, ClusterId, ContainerId, ContainerVm, DatastoreId, EndpointId, Host, HostAllocations,
@@ -86,6 +86,7 @@ pub(super) struct Indexes {
     /// The container VMs that are running or starting on each network, by address.
     pub neighbours: OrdMap<(NetworkId, Ipv4Addr), Arc<Neighbour>>,
     pub directory: DirectoryIndex,
+    pub services: ServiceIndex,
     /// The cluster and switch address of each host.
     pub switches: OrdMap<HostId, (ClusterId, SwitchAddress)>,
     pub switch_keys: OrdSet<([u8; 32], HostId)>,
@@ -362,6 +363,7 @@ impl Fleet {
         before: Option<&ContainerVm>,
     ) {
         self.indexes.add_container(vm);
+        self.index_task(vm);
         if !before.is_some_and(|before| has_same_entries(before, vm)) {
             self.announce(vm);
         }
@@ -381,6 +383,9 @@ impl Fleet {
         after: Option<&ContainerVm>,
     ) {
         self.indexes.take_container(vm);
+        if after.is_none() {
+            self.unindex_task(vm);
+        }
         if !after.is_some_and(|after| has_same_entries(vm, after)) {
             self.withdraw(vm);
         }
@@ -438,6 +443,9 @@ impl Fleet {
                 self.indexes.claims.insert(id, vm.id);
             }
             self.rebuild_usage(vm.endpoint(), usage_of(&vm));
+        }
+        for service in self.services.clone().values() {
+            self.index_service(service);
         }
         let reservations: Vec<_> = self.reservations.values().cloned().collect();
         for held in reservations {

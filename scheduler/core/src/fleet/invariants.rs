@@ -15,6 +15,7 @@ impl Fleet {
         self.check_contents()?;
         self.check_indexes()?;
         self.availability.check()?;
+        self.check_slots()?;
         self.check_leases()
     }
 
@@ -144,10 +145,17 @@ impl Fleet {
         if !self.containers().flat_map(leases::held).all(|lease| held.insert(lease)) {
             return Err("two container VMs have one address".to_owned());
         }
+        let mut virtual_ips = self.services().flat_map(|service| &service.addresses);
+        if !virtual_ips
+            .all(|(network, ip)| held.insert((*network, leases::AddressLease::Address(*ip))))
+        {
+            return Err("a virtual IP is allocated twice".to_owned());
+        }
         let holders = self.containers().filter(|vm| vm.state.holds_volumes());
         let attached = holders.filter_map(|vm| vm.spec.network.attachments());
         let attached = attached.filter(|own| self.external_route(own).is_none());
         let ports = attached.flat_map(|attachments| &attachments.ports);
+        let ports = ports.chain(self.services().flat_map(|service| &service.ports));
         if ports.filter(|port| port.taken > 0).count() != self.indexes.published.len() {
             return Err("two container VMs have one port of the hosts".to_owned());
         }

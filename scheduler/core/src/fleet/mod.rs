@@ -11,7 +11,7 @@
 //! order and the datastore of a replaced delta disk.
 //!
 //! The commands are grouped by noun: `container`, `volume`, `network`, `cluster`, `endpoint`,
-//! `cell` and `auth`. `admit` has the placement filters. Every change of a container VM goes through
+//! `service`, `secrets`, `cell` and `auth`. `admit` has the placement filters. Every change of a container VM goes through
 //! `accounting`, which maintains the sums and indexes.
 
 mod accounting;
@@ -40,6 +40,8 @@ mod projection;
 mod query;
 mod reservations;
 pub mod rules;
+mod secrets;
+mod service;
 pub mod snapshot;
 mod stored_text;
 #[cfg(any(test, feature = "testing"))]
@@ -67,6 +69,7 @@ pub(crate) use network::directory_index::{Members, Switches};
 pub(crate) use network::ports::{PublishedPorts, ServingClusters};
 pub(crate) use projection::ProjectedHostLoad;
 pub use query::{Prefixed, ReservationsByHost};
+pub(crate) use service::index::{Backends, ServiceIndex};
 #[cfg(any(test, feature = "testing"))]
 pub use visits::count_visits;
 pub(crate) use visits::visit;
@@ -78,11 +81,13 @@ use auth::tokens::Tokens;
 use berth_model::change::{Answer, Change};
 use berth_model::command::{Command, CommandBody, Condition};
 use berth_model::monitoring::ListenAddress;
+use berth_model::secret::Secret;
+use berth_model::service::{Service, Swarm};
 use berth_model::{
     CellId, Cluster, ClusterId, ContainerId, ContainerVm, Datastore, DatastoreId, Endpoint,
     EndpointId, Extension, FeatureLevel, HostId, IdempotencyKey, Image, ImageId, Incarnation, Meta,
-    Network, NetworkId, Record, Rejection, ReservationId, Subject, Timestamp, Volume, VolumeId,
-    VolumeSchedule, VolumeStore,
+    Network, NetworkId, Record, Rejection, ReservationId, SecretId, ServiceId, Subject, Timestamp,
+    Volume, VolumeId, VolumeSchedule, VolumeStore,
 };
 use berth_wire::planted::{self, Bug};
 use container::departed::DepartedLog;
@@ -119,6 +124,11 @@ pub struct Fleet {
     /// Volume schedules, keyed by endpoint and name.
     volume_schedules: OrdMap<(EndpointId, String), Arc<VolumeSchedule>>,
     networks: OrdMap<NetworkId, Arc<Network>>,
+    /// The endpoints in swarm mode.
+    swarms: OrdMap<EndpointId, Arc<Swarm>>,
+    services: OrdMap<ServiceId, Arc<Service>>,
+    /// Secrets and configs.
+    secrets: OrdMap<SecretId, Arc<Secret>>,
     /// The placement rules, with lookup indexes derived from them.
     rules: RuleIndex,
     /// The non-empty extensions of all records other than endpoints and container VMs.
@@ -232,6 +242,7 @@ impl Fleet {
         self.revoked.expire(self.time);
         self.expire_reservations();
         self.restart_due();
+        self.end_drains();
     }
 
     /// Runs `step`, and undoes all its changes to the fleet if it returns a rejection.
@@ -304,6 +315,7 @@ impl Fleet {
             CommandBody::RecordImage(image) => self.record_image(at, *image),
             CommandBody::CreateContainer(new) => self.create_container(at, *new, Extension::EMPTY),
             CommandBody::CreateExtendedContainer { new, extension } => {
+                extensions::check_not_task(extension.kinds())?;
                 self.create_container(at, *new, extension)
             }
             CommandBody::ChangeSettings { record, set, remove } => {
@@ -327,8 +339,14 @@ impl Fleet {
             }
             CommandBody::RemoveEndpoint { id } => self.remove_endpoint(at, id),
             CommandBody::CreateRule(new) => self.create_rule(at, *new),
-            CommandBody::ReplaceRule { id, spec } => self.replace_rule(at, id, spec),
-            CommandBody::RemoveRule { id } => self.remove_rule(at, id),
+            CommandBody::ReplaceRule { id, spec } => {
+                self.check_own_rule(at, id)?;
+                self.replace_rule(at, id, spec)
+            }
+            CommandBody::RemoveRule { id } => {
+                self.check_own_rule(at, id)?;
+                self.remove_rule(at, id)
+            }
             CommandBody::Reserve(reserve) => self.reserve(at, *reserve),
             CommandBody::Release { ids } => self.release(at, &ids),
             CommandBody::Extend { id, expires_at } => self.extend(at, id, expires_at),
@@ -443,6 +461,8 @@ impl Fleet {
             }
             CommandBody::UndrainCluster { cluster } => self.undrain_cluster(at, cluster),
             CommandBody::Relocate(relocation) => self.relocate(at, *relocation),
+            CommandBody::Service(command) => self.apply_service(at, *command),
+            CommandBody::Secret(command) => self.apply_secret(at, *command),
             CommandBody::DrainHosts { hosts } => self.drain_hosts(at, &hosts),
             CommandBody::ChangeHosts { hosts, maintenance, labels } => {
                 self.change_hosts(at, &hosts, maintenance, &labels)

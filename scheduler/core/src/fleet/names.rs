@@ -7,9 +7,10 @@
 
 use super::Fleet;
 use berth_model::rejection::NameKind;
+use berth_model::secret::SecretKind;
 use berth_model::{
     ClusterId, ContainerId, DatastoreId, EndpointId, HostId, ImageId, NetworkId, Rejection, RuleId,
-    VmState, VolumeId, VolumeState,
+    SecretId, VmState, VolumeId, VolumeState,
 };
 use imbl::OrdMap;
 
@@ -30,6 +31,7 @@ pub(super) struct ObjectNames {
     pub references: OrdMap<(EndpointId, String), ImageId>,
     pub volumes: OrdMap<(EndpointId, String), VolumeId>,
     pub networks: OrdMap<(EndpointId, String), NetworkId>,
+    pub secrets: OrdMap<(EndpointId, SecretKind, String), SecretId>,
 }
 
 /// Checks that a name is safe to show anywhere: it has only letters, digits, `_`, `.` and `-`, and
@@ -108,6 +110,9 @@ impl Fleet {
         for network in self.networks.values() {
             let name = (network.meta.endpoint, network.name.clone());
             names.networks.insert(name, network.id);
+        }
+        for secret in self.secrets.values() {
+            names.secrets.insert(super::secrets::name_key(secret), secret.id);
         }
     }
 }

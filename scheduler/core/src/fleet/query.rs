@@ -57,7 +57,12 @@ impl Fleet {
     pub fn next_expiry(&self) -> Option<Timestamp> {
         let reservation = self.indexes.expiries.get_min().map(|(until, _)| *until);
         let restart = self.indexes.restarts.get_min().map(|(due, _)| *due);
-        reservation.into_iter().chain(restart.filter(|_| self.roll_call.is_none())).min()
+        let drain = self.indexes.services.drains.get_min().map(|(until, _)| *until);
+        reservation
+            .into_iter()
+            .chain(drain)
+            .chain(restart.filter(|_| self.roll_call.is_none()))
+            .min()
     }
 
     /// The cell's id, or `None` until the first leader has set the cell up.

@@ -6,6 +6,7 @@
 mod availability;
 mod migrations;
 mod networks;
+pub mod services;
 mod volumes;
 
 pub use migrations::*;

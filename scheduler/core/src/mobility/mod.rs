@@ -70,6 +70,9 @@ pub struct Mover {
     /// Deadline and duration in milliseconds of the current backoff, by container VM and purpose of
     /// the move.
     backoffs: BTreeMap<(ContainerId, MovePurpose), (Timestamp, u64)>,
+    /// The tasks whose service could not spare them when their drain last failed. Their backoff ends
+    /// as soon as it can.
+    awaiting_replicas: BTreeSet<ContainerId>,
     topology: (u64, u64),
     balancers: BTreeMap<ClusterId, Balancer>,
     rolling: RollingPlanner,
@@ -129,6 +132,13 @@ impl Mover {
             self.backoffs.clear();
         }
         self.backoffs.retain(|_, (until, _)| now.0 < until.0.saturating_add(BACKOFF_MAX_MS));
+        self.awaiting_replicas.retain(|id| {
+            let waits = awaits_replicas(fleet, *id);
+            if !waits {
+                self.backoffs.remove(&(*id, MovePurpose::Drain));
+            }
+            waits
+        });
         self.history.update(fleet, now);
         let history = std::mem::take(&mut self.history);
         let mut round = Round::within_limits(fleet, &history, now, SEARCHES_MAX);
@@ -202,7 +212,12 @@ impl Mover {
         }
         let outcome = search(round, id);
         match &outcome {
-            MoveAttempt::Stuck(_) => self.back_off((id, purpose), round.now),
+            MoveAttempt::Stuck(_) => {
+                self.back_off((id, purpose), round.now);
+                if purpose == MovePurpose::Drain && awaits_replicas(round.fleet, id) {
+                    self.awaiting_replicas.insert(id);
+                }
+            }
             MoveAttempt::NotNeeded => self.violations.recheck(&mut round.projected, id),
             MoveAttempt::Proposed | MoveAttempt::Deferred | MoveAttempt::InBackoff => {}
         }
@@ -237,6 +252,10 @@ enum MovePurpose {
     Drain,
     Repair,
     MoveBack,
+}
+
+fn awaits_replicas(fleet: &Fleet, id: ContainerId) -> bool {
+    fleet.container(id).is_some_and(|vm| fleet.check_minimum(vm).is_err())
 }
 
 fn later(time: Timestamp, ms: u64) -> Timestamp {

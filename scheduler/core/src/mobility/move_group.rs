@@ -325,7 +325,7 @@ impl MoveGroup {
 
     fn screen(&self, host: &Host, load: LoadBasis) -> Result<Vec<Move>, TargetRefusal> {
         let fleet = &self.without_members;
-        let mut moves = Vec::new();
+        let (mut moves, mut stopping) = (Vec::new(), Vec::new());
         for (position, MoveGroupMember { candidate, mode, .. }) in self.members.iter().enumerate() {
             if candidate.from != host.id {
                 let mode = mode.clone().map_err(|why| TargetRefusal::Blocked(position, why))?;
@@ -356,6 +356,11 @@ impl MoveGroup {
                     }
                     (Manner::Live, Err(why)) => return Err(TargetRefusal::Blocked(position, why)),
                 };
+                if mode == Manner::Cold {
+                    stopping.push(&*candidate.vm);
+                    let spared = fleet.check_minimums(stopping.iter().copied());
+                    spared.map_err(|(_, why)| TargetRefusal::Blocked(position, why))?;
+                }
                 moves.push(Move { container: candidate.vm.id, to: host.id, manner: mode });
             }
             if matches!(self.initiator, MoveInitiator::Automatic | MoveInitiator::Copying) {

@@ -332,6 +332,7 @@ fn without_each_constraint(query: &PlacementQuery<'_>) -> Vec<(Demand, Delta, Re
             SHARED_VOLUMES_LABEL,
             DISK_LIMITS_LABEL,
             FILE_DISKS_LABEL,
+            berth_model::secret::SECRET_FILES_LABEL,
         ]
         .contains(&name.as_str())
     };

@@ -181,6 +181,17 @@ fn candidates(
     let mut all: Vec<VictimCandidate> =
         running.chain(held).filter(|one| one.priority < query.demand.priority).collect();
     all.sort_by_key(|one| (one.priority, one.memory, one.cpu, one.victim));
+    // Offer no more ready tasks of a service than it can spare.
+    let mut offered = std::collections::BTreeMap::new();
+    all.retain(|one| {
+        let Victim::ContainerVm(id) = one.victim else { return true };
+        let spare = fleet.container(id).and_then(|vm| fleet.spare_replicas(vm));
+        spare.is_none_or(|(service, spare)| {
+            let count = offered.entry(service.id).or_insert(0);
+            *count += 1;
+            *count <= spare
+        })
+    });
     all
 }
 

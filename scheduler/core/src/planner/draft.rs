@@ -6,6 +6,7 @@ use crate::fleet::admit::Anchor;
 use crate::placement::failover_capacity::{FailoverCapacity, restart_targets};
 use crate::placement::{PlacementQuery, Ticket, explain};
 use berth_model::command::{Decision, PlaceItem};
+use berth_model::service::{SLOT_LABEL, TASK_ID_LABEL, TASK_NAME_LABEL};
 use berth_model::{
     ClusterId, ContainerId, ContainerVm, DatastoreId, Demand, EndpointId, Explanation, HostId,
     ImageId, Placement, Rejection, Reservation, ReservationId, Victim, VmState,
@@ -56,8 +57,8 @@ pub(super) fn start_at(fleet: &Fleet, vm: &ContainerVm, place: &Placement) -> De
     }
 }
 
-/// Whether the decision frees capacity or changes the VM counts of placement rules in a way that
-/// the placement index cannot predict.
+/// Whether the decision frees capacity, or changes the VM counts of placement rules or a service's
+/// ready replicas, in a way that the placement index cannot predict.
 pub(super) fn is_barrier(fleet: &Fleet, vm: &ContainerVm, decision: &Decision) -> bool {
     let reservation = vm.reservation.and_then(|id| fleet.reservation(id));
     let has_other_rules = |reservation: &Reservation| {
@@ -82,9 +83,10 @@ pub(super) fn is_barrier(fleet: &Fleet, vm: &ContainerVm, decision: &Decision) -
                     || !fleet.is_takeover(it, &vm.spec.demand)
             })
         }
-        Decision::Displace { victims, .. } => {
-            victims.iter().any(|victim| matches!(victim, Victim::Reservation(_)))
-        }
+        Decision::Displace { victims, .. } => victims.iter().any(|victim| match victim {
+            Victim::Reservation(_) => true,
+            Victim::ContainerVm(id) => fleet.container(*id).is_some_and(|it| fleet.is_ready(it)),
+        }),
         Decision::Nowhere(_) => false,
     }
 }
@@ -110,12 +112,14 @@ pub(super) fn has_left(older: &ContainerVm, newer: Option<&ContainerVm>) -> bool
     })
 }
 
-/// Whether a container VM was newly placed on a host whose cluster allows preemption.
+/// Whether a container VM was newly placed on a host whose cluster allows preemption, or is a task
+/// that has become ready, so that its service can spare a task in any cluster.
 pub(super) fn has_arrived(older: &Fleet, newer: &Fleet, vm: &ContainerVm) -> bool {
     let host_of = |vm: &ContainerVm| vm.state.charged().map(|(host, _)| host);
     let cluster = host_of(vm).and_then(|id| newer.cluster(newer.host(id)?.cluster));
-    cluster.is_some_and(|it| it.policy.preemption)
-        && older.container(vm.id).and_then(host_of) != host_of(vm)
+    let before = older.container(vm.id);
+    cluster.is_some_and(|it| it.policy.preemption) && before.and_then(host_of) != host_of(vm)
+        || vm.is_serving() && !before.is_some_and(ContainerVm::is_serving)
 }
 
 /// A batch of placement decisions that the planner is still building.
@@ -252,12 +256,26 @@ pub(super) fn class_of(fleet: &Fleet, vm: &ContainerVm) -> VmClass {
         image: vm.spec.image,
         datastore: vm.datastore,
         demand: vm.spec.demand.clone(),
-        labels: vm.labels().clone(),
+        labels: class_labels(fleet, vm),
         reservation: vm.reservation,
         lost_in: fleet.lost_in(vm.id),
         anchor: fleet.anchor_of(vm),
         has_unused_delta: fleet.has_unused_delta(vm),
     }
+}
+
+/// Omits the labels that distinguish the tasks of one service, unless a rule reads them.
+fn class_labels(fleet: &Fleet, vm: &ContainerVm) -> BTreeMap<String, String> {
+    if vm.task().is_some() {
+        let mut shared = vm.labels().clone();
+        shared.retain(|name, _| {
+            ![TASK_ID_LABEL, TASK_NAME_LABEL, SLOT_LABEL].contains(&name.as_str())
+        });
+        if fleet.matched(vm.endpoint(), &shared) == fleet.matched(vm.endpoint(), vm.labels()) {
+            return shared;
+        }
+    }
+    vm.labels().clone()
 }
 
 /// Returns a file server that `vm` uses and that has no host yet. `vm` is placed only after that

@@ -47,7 +47,8 @@ pub(super) const TICK: Duration = Duration::from_millis(250);
 /// because every container start or stop must be sent to all hosts on the container's network.
 const COALESCE_DELAY: Duration = Duration::from_millis(100);
 /// Number of sessions that may be notified of network changes per [`COALESCE_DELAY`], and in one
-/// burst. Further changes go out with each host's next heartbeat, which needs no extra write.
+/// burst. Further changes go out with each host's next heartbeat, which needs no extra write. A
+/// backend's withdrawal therefore takes about a second at most, well within the default drain time.
 const DIRECTORY_RATE: usize = 128;
 const DIRECTORY_BURST: usize = 2048;
 /// Mailbox capacity: one heartbeat per second from each of 10,000 hosts, plus their other messages.

@@ -28,7 +28,11 @@ impl NodeSession {
             }
             FromNode::Heartbeat { .. } | FromNode::Obeyed { .. } => {}
             FromNode::Register { facts, .. } | FromNode::Facts(facts) => {
-                self.facts_changed |= self.facts != *facts;
+                if self.facts != *facts {
+                    self.facts_changed = true;
+                    // The host's switch may have been upgraded, and then needs the services.
+                    self.due.defer_directory();
+                }
                 self.facts = *facts;
                 self.record_facts(context);
             }

@@ -20,6 +20,7 @@
 
 mod inbound;
 mod outbound;
+mod secrets;
 
 use super::dispatcher::{Admit, Dispatcher, DueUpdates, SessionAdmission, SessionEnded};
 use super::machine::PublishedState;
@@ -27,6 +28,7 @@ use super::mailbox::{Mailbox, Posted};
 use super::mover::HostUsageReport;
 use super::proposer::{ProposeFailure, Proposer};
 use super::{clock, fair_tasks};
+use crate::secret_keys::KeyFile;
 use actix::{
     Actor, ActorContext, ActorFutureExt, Addr, AsyncContext, Context, Handler, StreamHandler,
     WrapFuture,
@@ -38,7 +40,7 @@ use berth_model::report::Report;
 use berth_model::session::{FromNode, FromScheduler, Schedulers};
 use berth_model::{Assignment, HostFacts, HostId, HostState};
 use berth_raft::ReplicaId;
-use berth_scheduler_core::directory::{SentDirectory, SentRanges};
+use berth_scheduler_core::directory::{SentDirectory, SentRanges, SentServices};
 use berth_wire::link::{Link, LinkError, LinkReceiver, LinkSender};
 use futures_util::stream;
 use std::collections::VecDeque;
@@ -61,6 +63,7 @@ pub(super) struct NodeSessionContext {
     pub dispatcher: Addr<Dispatcher>,
     pub usage_reports: tokio::sync::mpsc::Sender<HostUsageReport>,
     pub silent_after: Duration,
+    pub key_file: KeyFile,
 }
 
 pub(super) struct NodeSession {
@@ -79,6 +82,8 @@ pub(super) struct NodeSession {
     /// The network directory that was last sent to the node.
     directory: Option<SentDirectory>,
     ranges: SentRanges,
+    services: SentServices,
+    secrets: secrets::SentSecrets,
     due: Arc<DueUpdates>,
     /// The scheduler list that was last sent to the node.
     sent_schedulers: Option<Schedulers>,
@@ -148,6 +153,8 @@ impl NodeSession {
             sent: None,
             directory: None,
             ranges: SentRanges::default(),
+            services: SentServices::default(),
+            secrets: secrets::SentSecrets::default(),
             due: Arc::default(),
             sent_schedulers: None,
             watched: Vec::new(),

@@ -1,14 +1,16 @@
 //! Outbound messages to a node, each sent when it changes: the scheduler list, the leases to watch,
-//! networks and the assignment.
+//! networks, services, secrets and the assignment.
 
 use super::{NodeSession, NodeSessionState};
 use actix::{AsyncContext as _, Context};
-use berth_model::HostState;
 use berth_model::network::NETWORKS_LABEL;
+use berth_model::secret::SECRET_FILES_LABEL;
+use berth_model::service::SERVICES_LABEL;
 use berth_model::session::{FromScheduler, Schedulers};
+use berth_model::{Assignment, HostState};
 use berth_scheduler_core::assignment::assignment_for;
 use berth_scheduler_core::detection::watch_for;
-use berth_scheduler_core::directory::{directory_for, ranges_for};
+use berth_scheduler_core::directory::{SentServices, directory_for, ranges_for, services_for};
 use berth_wire::codec;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,6 +18,8 @@ use tokio::sync::mpsc::error::TrySendError;
 
 /// Delay before retrying an assignment or directory update when the outbox is full.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Length of the outbox at which further batches of secrets wait.
+const SECRET_BATCHES_MAX: usize = 8;
 
 impl NodeSession {
     pub(super) fn send_schedulers(&mut self, context: &mut Context<Self>) {
@@ -70,6 +74,9 @@ impl NodeSession {
         if self.sent.as_ref().is_some_and(|sent| sent.vms == next.vms) {
             return;
         }
+        if !self.send_secrets(&next, context) {
+            return;
+        }
         let update = next.update_from(self.sent.as_ref(), |id, order| codec::encode(&(id, order)));
         if !self.try_enqueue(FromScheduler::Assignment(Box::new(update)), context) {
             return;
@@ -106,23 +113,32 @@ impl NodeSession {
         }
     }
 
-    /// Sends any changes to the host's networks, if the node supports networks. Returns false if
-    /// the update could not be queued.
+    /// Sends any changes to the host's networks and services, if the node supports them. Returns
+    /// false if the update could not be queued.
     fn send_directory(&mut self, context: &mut Context<Self>) -> bool {
         if !self.facts.labels.contains_key(NETWORKS_LABEL) {
             return true;
         }
         // Reserve room first, because computing an update records it as sent.
         let outbox = self.outbox.clone();
-        let permits = match outbox.try_reserve_many(2) {
+        let permits = match outbox.try_reserve_many(3) {
             Ok(permits) => permits,
             Err(error) => return self.enqueue_failed(&error, context),
         };
         let fleet = Arc::clone(&self.shared.published.fleet.borrow());
         let update = directory_for(&fleet, self.host, &mut self.directory);
         let ranges = self.directory.as_ref().and_then(|it| ranges_for(it, &mut self.ranges));
+        let has_services = self.facts.labels.contains_key(SERVICES_LABEL);
+        if !has_services || update.as_ref().is_some_and(|update| update.whole) {
+            self.services = SentServices::default();
+        }
+        let directory = self.directory.as_ref().filter(|_| has_services);
+        let services = directory.and_then(|it| services_for(&fleet, it, &mut self.services));
+        // Send the services first. When a host's last task migrates away, the directory drops its
+        // network, and the switch then needs the backend's new location to keep its connections.
         let messages = [
             ranges.map(|ranges| FromScheduler::HostRanges(Box::new(ranges))),
+            services.map(|services| FromScheduler::Services(Box::new(services))),
             update.map(|update| FromScheduler::Directory(Box::new(update))),
         ];
         for (permit, message) in permits.zip(messages.into_iter().flatten()) {
@@ -130,6 +146,34 @@ impl NodeSession {
         }
 
         true
+    }
+
+    /// Sends the secrets and configs that `next` needs, if the node supports them. Returns false if
+    /// they could not all be queued.
+    fn send_secrets(&mut self, next: &Assignment, context: &mut Context<Self>) -> bool {
+        if !self.facts.labels.contains_key(SECRET_FILES_LABEL) {
+            return true;
+        }
+        let fleet = Arc::clone(&self.shared.published.fleet.borrow());
+        let outbox = self.outbox.clone();
+        loop {
+            // Reserve room first, because computing an update records it as sent.
+            let permit = match outbox.try_reserve() {
+                Ok(permit) => permit,
+                Err(error) => return self.enqueue_failed(&error, context),
+            };
+            let batch = self.secrets.next_batch(&fleet, next, &self.shared.key_file);
+            let Some((update, is_last)) = batch else { return true };
+            permit.send(FromScheduler::Secrets(Box::new(update)));
+            if is_last {
+                return true;
+            }
+            // Leave room in the queue for heartbeats, and bound the time of one write.
+            if outbox.max_capacity() - outbox.capacity() >= SECRET_BATCHES_MAX {
+                context.run_later(RETRY_DELAY, Self::refresh);
+                return false;
+            }
+        }
     }
 
     /// Tries to queue `message` for the node, and returns whether it was queued. If the outbox is

@@ -243,6 +243,8 @@ impl Session {
                         FromScheduler::Heard { .. }
                         | FromScheduler::Schedulers(_)
                         | FromScheduler::HostRanges(_)
+                        | FromScheduler::Secrets(_)
+                        | FromScheduler::Services(_)
                         | FromScheduler::Watch(_),
                     ) => None,
                     Some(FromScheduler::Directory(update)) => {

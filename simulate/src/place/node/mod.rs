@@ -145,6 +145,8 @@ impl Node {
                 | FromScheduler::Schedulers(_)
                 | FromScheduler::Directory(_)
                 | FromScheduler::HostRanges(_)
+                | FromScheduler::Secrets(_)
+                | FromScheduler::Services(_)
                 | FromScheduler::Watch(_),
             ) => Err(SimulatedSessionEnd::Lost("addressed before the welcome".to_owned())),
             None => Err(SimulatedSessionEnd::Lost("closed".to_owned())),
@@ -221,7 +223,9 @@ impl Node {
             FromScheduler::Welcome { .. }
             | FromScheduler::Heard { .. }
             | FromScheduler::Schedulers(_)
-            | FromScheduler::HostRanges(_) => {}
+            | FromScheduler::HostRanges(_)
+            | FromScheduler::Secrets(_)
+            | FromScheduler::Services(_) => {}
             FromScheduler::Directory(update) => host.update_directory(*update),
             FromScheduler::Watch(watch) => self.watch = Some(*watch),
             FromScheduler::ReportKept { last } => host.runs.acknowledge(last),

@@ -4,6 +4,7 @@ use super::Violation;
 use super::coverage::{Coverage, Occasion};
 use super::features::Features;
 use super::nodes::{self, Outages};
+use super::services::{self, Services};
 use super::{host_groups, properties};
 use crate::simulation::Trace;
 use crate::simulation::invariants::{Step, capacity, quotas, volumes};
@@ -42,6 +43,7 @@ pub struct Cell {
     /// Whether reports and plans may be late, and migrations may fail.
     pub has_faults: bool,
     pub outages: Outages,
+    pub services: Services,
     /// The container VMs that a client has started and not stopped.
     pub should_run: BTreeSet<ContainerId>,
     /// Stops the leader from starting migrations on its own, while an operator applies the leader's
@@ -65,6 +67,7 @@ impl Cell {
             history: Features::default(),
             has_faults: false,
             outages: Outages::default(),
+            services: Services::default(),
             should_run: BTreeSet::new(),
             is_mover_paused: false,
             planner: Planner::default(),
@@ -81,6 +84,7 @@ impl Cell {
             fleet: Arc::clone(&self.fleet),
             rng: SimRng::new(self.rng.within(0..u64::MAX)),
             outages: self.outages.clone(),
+            services: self.services.clone(),
             should_run: self.should_run.clone(),
             planner: Planner::default(),
             mover: Mover::default(),
@@ -137,6 +141,7 @@ impl Cell {
         self.now += TICK_MS;
         self.expire()?;
         nodes::report(self)?;
+        services::control(self)?;
         self.plan()?;
         if !self.is_mover_paused {
             self.migrate()?;

@@ -57,5 +57,7 @@ pub fn lines(cell: &Cell) -> Vec<String> {
             cell.host_name(Some(it.place.host))
         )
     });
-    clusters.chain(endpoints).chain(hosts).chain(rules).chain(vms).chain(reservations).collect()
+    let services = fleet.services().map(|it| format!("{it:?}"));
+    let settings = clusters.chain(endpoints).chain(hosts).chain(rules).chain(services);
+    settings.chain(vms).chain(reservations).collect()
 }

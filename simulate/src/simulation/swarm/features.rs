@@ -32,6 +32,8 @@ features! {
     HostDrain, ClusterDrain, Balancing, HostChanges, ClusterChanges,
     /// The cell starts at an earlier feature level.
     Upgrade,
+    /// The cell has services. [`Features::random`] leaves it to the run's last round.
+    Service,
 }
 
 impl Feature {
@@ -48,7 +50,7 @@ impl Features {
     /// random, so some seeds enable few features and others many.
     pub fn random(rng: &mut SimRng) -> Features {
         let (mut features, permille) = (Features::default(), rng.within(250..900) as u32);
-        for feature in Feature::ALL {
+        for feature in Feature::ALL.iter().filter(|it| **it != Feature::Service) {
             features.set(*feature, rng.permille(permille));
         }
         features.set(Feature::Clusters, rng.permille(500));
@@ -104,6 +106,7 @@ impl Features {
             (Feature::HostDrain, fleet.drains().next().is_some()),
             (Feature::ClusterDrain, fleet.clusters().any(|it| it.drain.is_some())),
             (Feature::Balancing, balancing == BalancingMode::Automatic),
+            (Feature::Service, fleet.services().next().is_some()),
         ];
         facts.into_iter().for_each(|(feature, applies)| found.set(feature, applies));
         match cluster.policy.admission {

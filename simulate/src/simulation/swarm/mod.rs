@@ -11,7 +11,7 @@
 //!
 //! A run has several rounds. Each has random requests and faults, and then a calm phase in which
 //! the cell must settle. Hosts may stay dead or drained during the calm phase. The cell's
-//! predictions are then tested on forks of the cell.
+//! predictions are then tested on forks of the cell. In most runs, a last round adds services.
 //!
 //! Does not: simulate leases, networks or replication. A fence command confirms each dead host. The
 //! outage and group simulations test those parts.
@@ -26,6 +26,7 @@ mod nodes;
 mod operator;
 mod oracle;
 mod properties;
+mod services;
 #[cfg(test)]
 mod tests;
 mod topology;
@@ -35,6 +36,7 @@ pub use coverage::Coverage;
 
 use super::{Options, SimulationReport, SimulationVerdict, Trace, panic_message};
 use cell::Cell;
+use features::Feature;
 use operator::Operator;
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -106,13 +108,40 @@ fn run_rounds(cell: &mut Cell, operator: &mut Operator, ticks: u64) -> Result<()
             }
             cell.tick()?;
         }
-        cell.has_faults = false;
-        cell.note(|| "calm: the faults end".to_owned());
-        operator.end_faults(cell)?;
-        cell.settle()?;
-        properties::check_settled(cell)?;
-        host_groups::check_settled(cell)?;
+        calm_down(cell, operator)?;
         properties::try_on_forks(cell)?;
     }
+    let has_services = cell.rng.permille(600);
+    cell.features.set(Feature::Service, has_services);
+    if cell.features.has(Feature::Service) {
+        run_services(cell, operator, 2 * ticks)?;
+    }
     cell.fleet.check_invariants()
+}
+
+/// Runs a round with services. It has no forks, because predictions do not include the controller.
+fn run_services(cell: &mut Cell, operator: &mut Operator, ticks: u64) -> Result<(), Violation> {
+    operator.restore_hosts(cell)?;
+    (0..services::SERVICES).try_for_each(|_| services::act(cell))?;
+    cell.settle()?;
+    cell.has_faults = true;
+    for _ in 0..ticks {
+        operator.act(cell)?;
+        services::act(cell)?;
+        if cell.rng.permille(300) {
+            host_groups::act(cell)?;
+        }
+        cell.tick()?;
+    }
+    calm_down(cell, operator)
+}
+
+/// Ends the faults, and checks the state in which the cell settles.
+fn calm_down(cell: &mut Cell, operator: &mut Operator) -> Result<(), Violation> {
+    cell.has_faults = false;
+    cell.note(|| "calm: the faults end".to_owned());
+    operator.end_faults(cell)?;
+    cell.settle()?;
+    properties::check_settled(cell)?;
+    host_groups::check_settled(cell)
 }

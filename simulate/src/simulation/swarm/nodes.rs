@@ -130,10 +130,12 @@ fn fact_of(cell: &mut Cell, host: HostId, vm: &ContainerVm) -> Option<Fact> {
             false => Fact::VmMoved { container, number, cost: MigrationCost::default() },
         });
     }
-    if vm.state.is_stopping() {
+    if vm.state.is_stopping() && !cell.fleet.is_draining(vm) {
         with_code(0)
     } else if matches!(vm.state, VmState::Starting { .. }) {
         Some(Fact::VmStarted { container, epoch, started_at: now })
+    } else if vm.task().is_some() {
+        super::services::fact_of(cell, vm)
     } else if vm.spec.restart == RestartPolicy::Always && cell.fault(15) {
         with_code(1)
     } else {

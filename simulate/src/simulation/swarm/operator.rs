@@ -108,6 +108,12 @@ impl Operator {
         allow_failovers(cell)
     }
 
+    /// Brings back all dead hosts, and ends all drains.
+    pub fn restore_hosts(&mut self, cell: &mut Cell) -> Result<(), Violation> {
+        let hosts = cell.fleet.hosts().len();
+        (0..hosts).try_for_each(|_| self.restore_host(cell))
+    }
+
     fn upgrade(&mut self, cell: &mut Cell) -> Result<(), Violation> {
         let newest = FeatureLevel::NEWEST;
         if cell.fleet.feature_level() == newest {
@@ -183,8 +189,9 @@ impl Operator {
 
     fn change_rules(&mut self, cell: &mut Cell) -> Result<(), Violation> {
         let fleet = Arc::clone(&cell.fleet);
-        if cell.rng.within(1..RULES_MAX as u64 * 2) < fleet.rules().len() as u64 * 2
-            && let Some(rule) = cell.pick(fleet.rules())
+        let own = || fleet.rules().filter(|rule| fleet.service_of_rule(rule.id).is_none());
+        if cell.rng.within(1..RULES_MAX as u64 * 2) < own().count() as u64 * 2
+            && let Some(rule) = cell.pick(own())
         {
             return cell.require(SYSTEM, CommandBody::RemoveRule { id: rule.id });
         }

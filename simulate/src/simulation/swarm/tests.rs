@@ -6,16 +6,19 @@ use crate::simulation::tests::{STEPS, TraceBuffer, first_seed, print_uncaptured}
 use berth_wire::planted::{self, Bug};
 
 /// Each injected bug, with the prefix of the violation that it must cause.
-const PLANTED: [(Bug, &str); 5] = [
+const PLANTED: [(Bug, &str); 8] = [
     (Bug::FailoverStaysHome, "progress"),
     (Bug::HomeClusterPinned, "agreement"),
     (Bug::WhatIfIgnoresPolicy, "prediction"),
     (Bug::ReservationPins, "reservation"),
     (Bug::ViolationBlocksMoves, "violated rule"),
+    (Bug::SlotUnchecked, "slots"),
+    (Bug::MinimumUnchecked, "minimum"),
+    (Bug::TaskNotReplaced, "convergence"),
 ];
 /// Maximum number of seeds tried before an injected bug counts as missed.
 const SEEDS_MAX: u64 = 3000;
-const CHECKS: usize = 23;
+const CHECKS: usize = 26;
 
 #[test]
 fn swarm_seeds_pass_and_cover_every_pair_of_placement_features() {

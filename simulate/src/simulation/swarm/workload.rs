@@ -1,4 +1,4 @@
-//! Random demands, labels, rules and container VMs.
+//! Random demands, labels, rules, container VMs and services.
 
 use super::Violation;
 use super::cell::Cell;
@@ -9,20 +9,27 @@ use crate::synthetic;
 use berth_model::command::{NewContainer, NewRule, NewVolume};
 use berth_model::file_disk;
 use berth_model::placement::rule::{DatastoreSelector, HostSelector, Term};
+use berth_model::service::{
+    Constraint, FailureAction, RestartCondition, ServiceSpec, TaskPlacement, TaskRestart, Template,
+    UpdateOrder, UpdatePolicy,
+};
 use berth_model::shared_volume::SHARED_OPTION;
 use berth_model::volume::Mount;
 use berth_model::{
-    Bytes, CommandBody, ContainerId, ContainerSpec, Demand, EndpointId, MilliCpus, PlacementSpec,
-    RestartPolicy, RuleId, RuleKind, RuleSpec, Scope, Selector, Strength, VolumeId, VolumeMount,
-    VolumePlace,
+    Bytes, CommandBody, ContainerId, ContainerSpec, Demand, EndpointId, HealthCheck, MilliCpus,
+    Permille, PlacementSpec, Protocol, PublishedPort, RestartPolicy, RuleId, RuleKind, RuleSpec,
+    Scope, Selector, Strength, VolumeId, VolumeMount, VolumePlace,
 };
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 pub const TENANTS: [EndpointId; 2] =
     [EndpointId::from_bytes([1; 16]), EndpointId::from_bytes([2; 16])];
 /// Label that records how a reservation was made: `reservation` or `gang`.
 pub const ORIGIN: &str = "origin";
+/// Label of the tasks of a bad template.
+pub const BAD: &str = "bad";
 const APPS: [&str; 2] = ["db", "web"];
 const HA_LABELS: [(&str, &str); 6] = [
     ("berth.ha", "off"),
@@ -153,6 +160,96 @@ fn mount(volume: VolumeId) -> String {
         found: None,
     };
     Mount::Volume(mount).text()
+}
+
+/// Returns a service's template, and the container spec of its tasks.
+pub fn template(cell: &mut Cell, id: u64) -> (Template, ContainerSpec) {
+    let PlacementSpec { demand, mut labels } = placement_spec(cell);
+    if cell.rng.permille(400) {
+        labels.insert("berth.ha.move".to_owned(), "cold".to_owned());
+    }
+    let is_bad = cell.rng.permille(300);
+    if is_bad {
+        labels.insert(BAD.to_owned(), String::new());
+    }
+    let health = (is_bad || cell.rng.permille(500)).then(|| {
+        Box::new(HealthCheck {
+            command: vec!["true".to_owned()],
+            interval_ms: 1000,
+            timeout_ms: 1000,
+            start_period_ms: 0,
+            start_interval_ms: 1000,
+            retries: 1,
+        })
+    });
+    let plain = fixture::spec(false, Vec::new(), RestartPolicy::No);
+    let spec = ContainerSpec { image: synthetic::IMAGE, demand, labels, health, ..plain };
+    let condition = match cell.rng.within(0..6) {
+        0 => RestartCondition::Never,
+        1 => RestartCondition::OnFailure,
+        _ => RestartCondition::Always,
+    };
+    let (delay_ms, max_attempts) = (cell.rng.within(0..2000), cell.rng.permille(200).then_some(2));
+    let template = Template {
+        id,
+        image: spec.image,
+        image_reference: spec.image_reference.clone(),
+        request: String::new(),
+        networks: Vec::new(),
+        secrets: Vec::new(),
+        placement: task_placement(cell),
+        restart: TaskRestart { condition, delay_ms, max_attempts, window_ms: None },
+    };
+    (template, spec)
+}
+
+fn task_placement(cell: &mut Cell) -> TaskPlacement {
+    let mut placement = TaskPlacement::default();
+    if uses(cell, Feature::HostRule, 300) {
+        let labels = Selector { terms: vec![Term::Exists(FAST.0.to_owned())] };
+        let hosts = HostSelector { labels, ..HostSelector::default() };
+        placement.constraints.push(Constraint { hosts, not: cell.rng.permille(300) });
+    }
+    if uses(cell, Feature::ClusterScope, 300) {
+        placement.spread.push(Scope::Cluster);
+    }
+    if uses(cell, Feature::RackScope, 300) {
+        placement.spread.push(Scope::Domain("rack".to_owned()));
+    }
+    placement.max_per_host = uses(cell, Feature::AtMost, 300).then(|| cell.rng.within(1..3) as u32);
+    placement
+}
+
+pub fn service_spec(cell: &mut Cell, name: &str, template: Arc<Template>) -> ServiceSpec {
+    // Only the tasks of a service with a frontend are drained before they stop.
+    let (protocol, address) = (Protocol::Tcp, Ipv4Addr::UNSPECIFIED);
+    let ports = vec![PublishedPort { protocol, port: 80, address, among: (0, 0), taken: 0 }];
+    ServiceSpec {
+        name: name.to_owned(),
+        labels: BTreeMap::new(),
+        replicas: cell.rng.within(1..5) as u32,
+        min_ready: cell.rng.permille(400).then(|| cell.rng.within(0..5) as u32),
+        drain_ms: cell.rng.within(0..3) * 1000,
+        template,
+        update: update_policy(cell),
+        rollback: update_policy(cell),
+        ports,
+        has_virtual_ip: true,
+        document: String::new(),
+    }
+}
+
+fn update_policy(cell: &mut Cell) -> UpdatePolicy {
+    let actions = [FailureAction::Pause, FailureAction::Continue, FailureAction::RollBack];
+    let rng = &mut cell.rng;
+    UpdatePolicy {
+        parallelism: rng.within(0..3) as u32,
+        delay_ms: rng.within(0..2) * 2000,
+        monitor_ms: rng.within(0..3) * 1000,
+        max_failure_ratio: Permille(if rng.permille(250) { 500 } else { 0 }),
+        on_failure: actions[rng.within(0..3) as usize],
+        order: if rng.permille(500) { UpdateOrder::StartFirst } else { UpdateOrder::StopFirst },
+    }
 }
 
 /// Returns a random rule, or `None` if the seed has no kind of rule enabled.

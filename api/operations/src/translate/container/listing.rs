@@ -128,8 +128,8 @@ impl Listing {
             })
             && filters.pass("expose", |value| exposes(vm, value))
             && filters.pass("publish", |value| ports::publishes(vm, value))
-            // No container is a swarm task, and all containers use the default isolation.
-            && filters.boolean("is-task").is_ok_and(|value| value != Some(true))
+            && filters.boolean("is-task").is_ok_and(|value| value != Some(vm.task().is_none()))
+            // All containers use the default isolation.
             && filters.pass("isolation", |value| matches!(value, "" | "default"))
             && filters.pass_labels(&vm.spec.labels)
     }

@@ -18,6 +18,7 @@ pub mod log;
 pub mod removal;
 pub mod request;
 pub mod restart;
+pub mod secret_labels;
 pub mod signal;
 pub mod spec;
 pub mod stats;
@@ -284,7 +285,7 @@ pub fn volumes(vm: &ContainerVm, context: &InspectContext<'_>) -> Vec<Value> {
         let mount = match mount {
             Mount::Volume(mount) => mount,
             Mount::Copy(copy) => return Some(bind(&copy.source, &copy.path, true)),
-            Mount::Own(_) | Mount::Device(_) => return None,
+            Mount::Own(_) | Mount::Device(_) | Mount::Secret(_) => return None,
         };
         let (found, source) = context.volumes.iter().find(|(found, _)| found.id == mount.volume)?;
         let pushed = mount.pushed_path().filter(|_| found.holds_pushed_files());
@@ -314,7 +315,7 @@ fn declared(
     let by_image = context.image.iter().flat_map(|image| &image.config.volumes);
     let own = vm.spec.mounts().filter_map(|mount| match mount {
         Mount::Own(path) => Some(path),
-        Mount::Volume(_) | Mount::Device(_) | Mount::Copy(_) => None,
+        Mount::Volume(_) | Mount::Device(_) | Mount::Copy(_) | Mount::Secret(_) => None,
     });
     let mut paths: BTreeSet<String> = by_client.chain(by_image).cloned().collect();
     let clean: BTreeSet<String> = paths.iter().map(|path| mounts::clean(path)).collect();

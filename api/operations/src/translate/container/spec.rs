@@ -12,6 +12,7 @@ use berth_model::container::{BOOT_LABEL, COLD_BOOT, NetworkMode, label_warnings}
 use berth_model::endpoint::EndpointDefaults;
 use berth_model::image::ImageConfig;
 use berth_model::placement::demand::Demand;
+use berth_model::secret::SecretKind;
 use berth_model::volume::{DEFAULT_STORE, Mount};
 use berth_model::{
     Bytes, ClusterId, Confinement, ContainerId, ContainerSpec, DatastoreId, HostId, Image,
@@ -119,6 +120,11 @@ pub fn merge(
         (None, Some(_) | None) => signal::SIGTERM,
     };
     let mut labels = config.labels.clone();
+    // Only the client chooses secrets. An image's label must not appear in `docker inspect` either,
+    // from where a client would copy it to a new container.
+    for kind in [SecretKind::Secret, SecretKind::Config] {
+        labels.remove(kind.mount_label());
+    }
     labels.extend(options.labels);
     DiskLimits::check(&labels).map_err(Invalid::bad)?;
     if let Some(value) = labels.get(BOOT_LABEL).filter(|value| *value != COLD_BOOT) {
@@ -335,7 +341,7 @@ fn volumes(options: &ContainerOptions, image: &ImageConfig) -> Vec<String> {
 fn warnings(volumes: &[String]) -> Vec<String> {
     let own = volumes.iter().filter_map(|text| match Mount::read(text) {
         Mount::Own(path) => Some(path),
-        Mount::Volume(_) | Mount::Device(_) | Mount::Copy(_) => None,
+        Mount::Volume(_) | Mount::Device(_) | Mount::Copy(_) | Mount::Secret(_) => None,
     });
     own.map(|path| {
         format!(

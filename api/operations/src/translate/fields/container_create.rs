@@ -11,7 +11,7 @@ const BLOCK_IO: &str = "disk weights are not implemented; set limits with --devi
      --device-write-bps, --device-read-iops or --device-write-iops";
 const MEMORY_SET: &str = "a container VM has one memory node, number 0; leave --cpuset-mems out";
 const REALTIME: &str = "real-time scheduling is not available; leave the --cpu-rt options out";
-const WINDOWS: &str = "berth runs Linux containers; leave this Windows option out";
+pub const WINDOWS: &str = "berth runs Linux containers; leave this Windows option out";
 const SHARED_KERNEL: &str = concat!(
     "a container VM has its own kernel and shares no namespace with its host or with other \
      container VMs; leave this option out, or ",
@@ -22,7 +22,7 @@ const PARENT_CGROUP: &str = concat!(
      limits with --cpus, --cpu-shares and --memory, or ",
     pod_advice!()
 );
-const MOUNTS: &str = "mounts of this type are not implemented; put the data into the image or into \
+pub const MOUNTS: &str = "mounts of this type are not implemented; put the data into the image or into \
      a volume";
 
 const HOST_NETWORK: &str = concat!(
@@ -34,7 +34,7 @@ const SHARED_NETWORK: &str = concat!(
     "containers in separate VMs cannot share a network namespace; connect them to one network, or ",
     pod_advice!()
 );
-const NAMED_PIPE: &str = "named pipes exist only on Windows; use a published port";
+pub const NAMED_PIPE: &str = "named pipes exist only on Windows; use a published port";
 
 pub const CONTAINER_CREATE: &[Field] = &[
     Field("Hostname", Honoured),

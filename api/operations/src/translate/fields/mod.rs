@@ -16,6 +16,9 @@ mod field_paths;
 mod network_connect;
 mod network_create;
 mod queries;
+mod secret_spec;
+mod service_spec;
+mod swarm_init;
 #[cfg(test)]
 mod tests;
 mod volume_create;
@@ -26,6 +29,10 @@ pub use exec::{EXEC_CREATE, EXEC_START};
 pub use network_connect::{NETWORK_CONNECT, NETWORK_DISCONNECT};
 pub use network_create::NETWORK_CREATE;
 pub use queries::QUERIES;
+pub use secret_spec::{CONFIG_SPEC, SECRET_SPEC};
+pub use service_spec::SERVICE_SPEC;
+pub(super) use swarm_init::AUTOLOCK;
+pub use swarm_init::SWARM_INIT;
 pub use volume_create::VOLUME_CREATE;
 
 use serde_json::Value;
@@ -42,6 +49,13 @@ pub const BODIES: &[(&str, &[Field])] = &[
     ("/networks/create", NETWORK_CREATE),
     ("/networks/{id}/connect", NETWORK_CONNECT),
     ("/networks/{id}/disconnect", NETWORK_DISCONNECT),
+    ("/swarm/init", SWARM_INIT),
+    ("/services/create", SERVICE_SPEC),
+    ("/services/{id}/update", SERVICE_SPEC),
+    ("/secrets/create", SECRET_SPEC),
+    ("/secrets/{id}/update", SECRET_SPEC),
+    ("/configs/create", CONFIG_SPEC),
+    ("/configs/{id}/update", CONFIG_SPEC),
 ];
 
 /// How berth treats a request field.
@@ -108,6 +122,8 @@ impl Refused {
 /// Field rules, indexed by case-insensitive path.
 pub struct Table {
     rows: BTreeMap<String, Field>,
+    /// Whether the rules also apply to the items of lists. Otherwise a list passes unchanged.
+    checks_items: bool,
 }
 
 static CREATE_TABLE: LazyLock<Table> = LazyLock::new(|| Table::new(CONTAINER_CREATE));
@@ -118,6 +134,11 @@ static NETWORK_CREATE_TABLE: LazyLock<Table> = LazyLock::new(|| Table::new(NETWO
 static NETWORK_CONNECT_TABLE: LazyLock<Table> = LazyLock::new(|| Table::new(NETWORK_CONNECT));
 static NETWORK_DISCONNECT_TABLE: LazyLock<Table> = LazyLock::new(|| Table::new(NETWORK_DISCONNECT));
 static VOLUME_CREATE_TABLE: LazyLock<Table> = LazyLock::new(|| Table::new(VOLUME_CREATE));
+static SECRET_SPEC_TABLE: LazyLock<Table> = LazyLock::new(|| Table::new(SECRET_SPEC));
+static CONFIG_SPEC_TABLE: LazyLock<Table> = LazyLock::new(|| Table::new(CONFIG_SPEC));
+static SWARM_INIT_TABLE: LazyLock<Table> = LazyLock::new(|| Table::new(SWARM_INIT));
+static SERVICE_SPEC_TABLE: LazyLock<Table> =
+    LazyLock::new(|| Table { checks_items: true, ..Table::new(SERVICE_SPEC) });
 
 /// Checks the body of `POST /containers/create`. Returns the accepted fields, with names spelled as
 /// in the API document.
@@ -223,6 +244,26 @@ pub fn check_network_disconnect(body: Value) -> Result<Value, Refused> {
     NETWORK_DISCONNECT_TABLE.check("", body)
 }
 
+/// Like [`check_container_create`], for `POST /swarm/init`.
+pub fn check_swarm_init(body: Value) -> Result<Value, Refused> {
+    SWARM_INIT_TABLE.check("", body)
+}
+
+/// Like [`check_container_create`], for the creation and the update of a service.
+pub fn check_service_spec(body: Value) -> Result<Value, Refused> {
+    SERVICE_SPEC_TABLE.check("", body)
+}
+
+/// Like [`check_container_create`], for the creation and the update of a secret.
+pub fn check_secret_spec(body: Value) -> Result<Value, Refused> {
+    SECRET_SPEC_TABLE.check("", body)
+}
+
+/// Like [`check_container_create`], for the creation and the update of a config.
+pub fn check_config_spec(body: Value) -> Result<Value, Refused> {
+    CONFIG_SPEC_TABLE.check("", body)
+}
+
 /// Checks the query of a request to the route `endpoint`, such as `GET /containers/json`. Returns
 /// the accepted parameters.
 pub fn check_query(
@@ -244,7 +285,8 @@ pub fn check_query(
 
 impl Table {
     fn new(rows: &[Field]) -> Self {
-        Self { rows: rows.iter().map(|row| (row.0.to_ascii_lowercase(), *row)).collect() }
+        let rows = rows.iter().map(|row| (row.0.to_ascii_lowercase(), *row)).collect();
+        Self { rows, checks_items: false }
     }
 
     fn row(&self, path: &str) -> Option<Field> {
@@ -279,6 +321,10 @@ impl Table {
                     .map(|(name, member)| Ok((name, self.check(&child_path, member)?)))
                     .collect::<Result<_, Refused>>()?;
                 Ok(Value::Object(checked))
+            }
+            Value::Array(items) if self.checks_items && self.has_under(path, "[].") => {
+                let item_path = format!("{path}[]");
+                items.into_iter().map(|item| self.check(&item_path, item)).collect()
             }
             leaf @ (Value::Null
             | Value::Bool(_)

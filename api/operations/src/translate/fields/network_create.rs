@@ -13,13 +13,7 @@ const NEEDS_IPV4: &str = concat!("every network has IPv4; leave --ipv4 out, or "
 pub const NETWORK_CREATE: &[Field] = &[
     Field("Name", Honoured),
     Field("Driver", Honoured),
-    Field(
-        "Scope",
-        Never(
-            "networks have the scope local and already span all hosts; leave --scope out",
-            &[Text("local")],
-        ),
-    ),
+    Field("Scope", Weighed(check_scope)),
     Field("Internal", Honoured),
     // `Attachable` needs no special handling, because containers can attach to every berth network.
     Field("Attachable", Honoured),
@@ -49,6 +43,13 @@ pub const NETWORK_CREATE: &[Field] = &[
     Field("Options", Honoured),
     Field("Labels", Honoured),
 ];
+
+fn check_scope(value: &Value) -> Result<(), FieldRefusal> {
+    match value.as_str().unwrap_or_default().to_ascii_lowercase().as_str() {
+        "" | "local" | "swarm" => Ok(()),
+        _ => Err(FieldRefusal::Never("every network already spans all hosts; leave --scope out")),
+    }
+}
 
 fn check_ipv4(value: &Value) -> Result<(), FieldRefusal> {
     match value {

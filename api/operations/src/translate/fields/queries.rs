@@ -15,6 +15,17 @@ const ATTACH: &[Field] = &[
     Field("stderr", Honoured),
 ];
 
+/// Query parameters of the logs of a service or a task.
+const TASK_LOGS: &[Field] = &[
+    Field("details", Honoured),
+    Field("follow", Honoured),
+    Field("stdout", Honoured),
+    Field("stderr", Honoured),
+    Field("since", Honoured),
+    Field("timestamps", Honoured),
+    Field("tail", Honoured),
+];
+
 /// Query parameters of each route, keyed by method and path as in the API document.
 pub const QUERIES: &[(&str, &[Field])] = &[
     (
@@ -182,6 +193,39 @@ pub const QUERIES: &[(&str, &[Field])] = &[
     ("GET /networks", &[Field("filters", Honoured)]),
     ("GET /networks/{id}", &[Field("verbose", Honoured), Field("scope", Honoured)]),
     ("POST /images/load", &[Field("quiet", Honoured), Field("platform", Honoured)]),
+    ("GET /nodes", &[Field("filters", Honoured)]),
+    ("GET /nodes/{id}", &[]),
+    ("GET /swarm", &[]),
+    ("POST /swarm/init", &[]),
+    ("POST /swarm/leave", &[Field("force", Honoured)]),
+    ("GET /services", &[Field("filters", Honoured), Field("status", Honoured)]),
+    ("POST /services/create", &[]),
+    ("GET /services/{id}", &[Field("insertDefaults", Honoured)]),
+    ("DELETE /services/{id}", &[]),
+    (
+        "POST /services/{id}/update",
+        &[
+            Field("version", Honoured),
+            // `registryAuthFrom` needs no handling: a service keeps the images of its current and
+            // previous specs, so it never needs their credentials again.
+            Field("registryAuthFrom", Honoured),
+            Field("rollback", Honoured),
+        ],
+    ),
+    ("GET /services/{id}/logs", TASK_LOGS),
+    ("GET /tasks", &[Field("filters", Honoured)]),
+    ("GET /tasks/{id}", &[]),
+    ("GET /tasks/{id}/logs", TASK_LOGS),
+    ("GET /secrets", &[Field("filters", Honoured)]),
+    ("POST /secrets/create", &[]),
+    ("GET /secrets/{id}", &[]),
+    ("DELETE /secrets/{id}", &[]),
+    ("POST /secrets/{id}/update", &[Field("version", Honoured)]),
+    ("GET /configs", &[Field("filters", Honoured)]),
+    ("POST /configs/create", &[]),
+    ("GET /configs/{id}", &[]),
+    ("DELETE /configs/{id}", &[]),
+    ("POST /configs/{id}/update", &[Field("version", Honoured)]),
     ("POST /grpc", &[]),
     ("POST /session", &[]),
     ("POST /build/cancel", &[Field("id", Honoured)]),

@@ -13,7 +13,9 @@ use std::collections::BTreeSet;
 /// API version.
 const REMOVED_LATER: [&str; 2] = ["MacAddress", "HostConfig.KernelMemoryTCP"];
 /// Fields that bollard-stubs has and API 1.50 lacks.
-const ADDED_LATER: [&str; 2] = [
+const ADDED_LATER: [&str; 4] = [
+    "TaskTemplate.Resources.SwapBytes",
+    "TaskTemplate.Resources.MemorySwappiness",
     "ClusterVolumeSpec.AccessMode.AccessibilityRequirements.Requisite[].Segments",
     "ClusterVolumeSpec.AccessMode.AccessibilityRequirements.Preferred[].Segments",
 ];
@@ -30,6 +32,10 @@ fn every_request_body_field_has_exactly_one_rule() {
             "/networks/create" => field_paths::<models::NetworkCreateRequest>(),
             "/networks/{id}/connect" => field_paths::<models::NetworkConnectRequest>(),
             "/networks/{id}/disconnect" => field_paths::<models::NetworkDisconnectRequest>(),
+            "/swarm/init" => field_paths::<models::SwarmInitRequest>(),
+            "/services/create" | "/services/{id}/update" => field_paths::<models::ServiceSpec>(),
+            "/secrets/create" | "/secrets/{id}/update" => field_paths::<models::SecretSpec>(),
+            "/configs/create" | "/configs/{id}/update" => field_paths::<models::ConfigSpec>(),
             other => panic!("add the request type of {other} to this match"),
         };
         // The field table has no rows for the entries of `PortBindings`, because that map is
@@ -141,7 +147,7 @@ fn unsupported_network_options_are_refused_with_field_name() {
             .map_or_else(|refused| refused.to_string(), |kept| kept.to_string())
     };
     for (field, value) in [
-        ("Scope", json!("swarm")),
+        ("Scope", json!("global")),
         ("Ingress", json!(true)),
         ("ConfigOnly", json!(true)),
         ("ConfigFrom", json!({"Network": "other"})),
@@ -150,7 +156,7 @@ fn unsupported_network_options_are_refused_with_field_name() {
         let message = check(field, value);
         assert!(message.starts_with(&format!("{field} is refused")), "{message}");
     }
-    assert_eq!(check("Scope", json!("local")), r#"{"Name":"web"}"#);
+    assert_eq!(check("Scope", json!("local")), r#"{"Name":"web","Scope":"local"}"#);
     assert_eq!(check("ConfigFrom", json!({"Network": ""})), r#"{"Name":"web"}"#);
     assert!(check("IPAM", json!({"Driver": "dhcp"})).starts_with("IPAM.Driver is refused"));
     assert!(check("IPAM", json!({"Driver": "default", "Config": []})).starts_with('{'));

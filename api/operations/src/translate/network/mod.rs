@@ -9,7 +9,7 @@ mod request;
 pub use options::{ICC_OPTION, MTU_OPTION, ignored_options_warning};
 pub use request::{Ipam, IpamConfig, NetworkRequest, read_address};
 
-use self::request::{ATTACHABLE, RANGE_GIVEN};
+use self::request::{ATTACHABLE, OVERLAY_GIVEN, RANGE_GIVEN};
 use super::filter::Filters;
 use super::{Invalid, time};
 use berth_model::command::NewNetwork;
@@ -23,8 +23,13 @@ use std::net::Ipv4Addr;
 
 /// Filters that `GET /networks` supports.
 pub const FILTERS: &[&str] = &["dangling", "driver", "id", "label", "name", "scope", "type"];
-/// Driver name reported for all networks that clients create.
+/// Driver name reported for the networks that clients create, unless they ask for [`OVERLAY`].
 pub const DRIVER: &str = "bridge";
+/// The driver of swarm mode. Such a network differs from a bridge network only in how it is listed,
+/// and in that it is removed when its endpoint leaves swarm mode.
+pub const OVERLAY: &str = "overlay";
+pub const LOCAL_SCOPE: &str = "local";
+pub const SWARM_SCOPE: &str = "swarm";
 /// Driver name reported for the external networks that operators create, which berth calls
 /// container networks.
 pub const EXTERNAL: &str = "external";
@@ -43,6 +48,7 @@ pub struct Listed<'a> {
     pub id: NetworkId,
     pub name: &'a str,
     pub driver: &'static str,
+    pub scope: &'static str,
     /// The subnet and its gateway address.
     subnet: Option<(Subnet, Ipv4Addr)>,
     /// The network's record in the fleet. `None` for the predefined network `none`, and for the
@@ -53,6 +59,28 @@ pub struct Listed<'a> {
 /// Returns true if `name` is reserved: clients can neither create nor remove such a network.
 pub fn is_predefined(name: &str) -> bool {
     [DEFAULT_NETWORK, NONE, "host", "default"].contains(&name)
+}
+
+/// Whether a network with these stored options was created with the driver [`OVERLAY`].
+pub fn is_overlay(options: &BTreeMap<String, String>) -> bool {
+    options.contains_key(OVERLAY_GIVEN)
+}
+
+/// Finds a network by ID, then by name, then by ID prefix.
+pub fn find<'a>(all: &[Listed<'a>], name_or_id: &str) -> Result<Listed<'a>, Invalid> {
+    let named = all.iter().find(|network| network.id.to_string() == name_or_id);
+    if let Some(found) = named.or_else(|| all.iter().find(|network| network.name == name_or_id)) {
+        return Ok(*found);
+    }
+    let starts =
+        |it: &&Listed<'a>| !name_or_id.is_empty() && it.id.to_string().starts_with(name_or_id);
+    match all.iter().filter(starts).collect::<Vec<_>>()[..] {
+        [found] => Ok(*found),
+        [] => Err(Invalid::NotFound(format!("network {name_or_id} not found"))),
+        [..] => Err(Invalid::bad(format!(
+            "network {name_or_id} is ambiguous: several ids start with it"
+        ))),
+    }
 }
 
 /// Derives the id of a predefined network. The id is equal on every replica and unique per
@@ -74,7 +102,7 @@ pub fn all<'a>(
     let mut all: Vec<Listed<'a>> = stored.map(Listed::of).collect();
     let predefined = |name, driver, subnet| {
         let id = predefined_id(endpoint, name);
-        Listed { id, name, driver, subnet, kept: None }
+        Listed { id, name, driver, scope: LOCAL_SCOPE, subnet, kept: None }
     };
     if !all.iter().any(|network| network.name == DEFAULT_NETWORK) {
         let subnet = if networks_supported {
@@ -109,10 +137,16 @@ pub fn default_network(endpoint: EndpointId) -> NewNetwork {
 
 impl<'a> Listed<'a> {
     fn of(network: &'a Network) -> Listed<'a> {
+        let (driver, scope) = match network.outer {
+            Some(_) => (EXTERNAL, LOCAL_SCOPE),
+            None if is_overlay(&network.options) => (OVERLAY, SWARM_SCOPE),
+            None => (DRIVER, LOCAL_SCOPE),
+        };
         Listed {
             id: network.id,
             name: &network.name,
-            driver: if network.outer.is_some() { EXTERNAL } else { DRIVER },
+            driver,
+            scope,
             subnet: Some((network.subnet, network.gateway)),
             kept: Some(network),
         }
@@ -147,11 +181,12 @@ impl<'a> Listed<'a> {
         let mut options = options.clone();
         let attachable = options.remove(ATTACHABLE).is_some();
         options.remove(RANGE_GIVEN);
+        options.remove(OVERLAY_GIVEN);
         json!({
             "Name": self.name,
             "Id": self.id.to_string(),
             "Created": time::show(self.kept.map_or(created, |network| network.meta.created_at)),
-            "Scope": "local",
+            "Scope": self.scope,
             "Driver": self.driver,
             "EnableIPv4": true,
             "EnableIPv6": self.kept.is_some_and(|network| network.subnet6.is_some()),
@@ -208,8 +243,8 @@ impl<'a> Listed<'a> {
         entry
     }
 
-    /// Returns true if the network matches `filters`. `is_used` is true if any container is
-    /// attached, running or not.
+    /// Returns true if the network matches `filters`. `is_used` is true if any service or
+    /// container is attached, running or not.
     pub fn passes(&self, filters: &Filters, is_used: bool) -> Result<bool, Invalid> {
         let id = self.id.to_string();
         let predefined = is_predefined(self.name);
@@ -222,7 +257,7 @@ impl<'a> Listed<'a> {
             && filters.pass("name", |wanted| self.name.contains(wanted))
             && filters.pass("id", |wanted| id.starts_with(wanted))
             && filters.pass("driver", |wanted| wanted == self.driver)
-            && filters.pass("scope", |wanted| wanted == "local")
+            && filters.pass("scope", |wanted| wanted == self.scope)
             && filters.pass("type", |wanted| wanted == kind)
             && filters.pass_labels(labels))
     }

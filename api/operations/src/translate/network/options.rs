@@ -61,7 +61,9 @@ pub fn read(options: &BTreeMap<String, String>, internal: bool) -> Result<Networ
 pub fn ignored_options_warning(new: &NewNetwork) -> Option<String> {
     let mut ignored = Vec::new();
     for (option, value) in &new.options {
-        let is_setting = [MTU_OPTION, ICC_OPTION, IPV6_OPTION].contains(&option.as_str());
+        // Frames between hosts are always encrypted.
+        let is_setting = [MTU_OPTION, ICC_OPTION, IPV6_OPTION].contains(&option.as_str())
+            || (option == "encrypted" && super::is_overlay(&new.options));
         if !is_setting && check(option, value, new.internal) == Ok(Treatment::Ignored) {
             ignored.push(option);
         }

@@ -14,6 +14,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 /// `docker network inspect` must echo. These keys are hidden from clients.
 pub const ATTACHABLE: &str = "berth.requested.attachable";
 pub const RANGE_GIVEN: &str = "berth.requested.ip-range";
+pub const OVERLAY_GIVEN: &str = "berth.requested.overlay";
 
 /// Placeholder that asks the fleet to allocate an IPv6 subnet.
 const AUTO_SUBNET6: Subnet6 = Subnet6 { address: Ipv6Addr::UNSPECIFIED, prefix: 64 };
@@ -23,6 +24,7 @@ const AUTO_SUBNET6: Subnet6 = Subnet6 { address: Ipv6Addr::UNSPECIFIED, prefix: 
 pub struct NetworkRequest {
     pub name: Option<String>,
     pub driver: Option<String>,
+    pub scope: Option<String>,
     pub internal: Option<bool>,
     pub attachable: Option<bool>,
     #[serde(rename = "IPAM")]
@@ -66,7 +68,8 @@ impl NetworkRequest {
     pub fn new_network(self, id: NetworkId) -> Result<NewNetwork, Invalid> {
         let name = self.name.unwrap_or_default();
         check_name(&name)?;
-        check_driver(self.driver.as_deref().unwrap_or_default())?;
+        let scope = self.scope.unwrap_or_default().to_ascii_lowercase();
+        let is_overlay = read_driver(self.driver.as_deref().unwrap_or_default(), &scope)?;
         let mut options = self.options.unwrap_or_default();
         // Store the value `auto` of the address retention option as `drawn`, the value's name in
         // earlier releases, because older schedulers accept only that name.
@@ -105,9 +108,11 @@ impl NetworkRequest {
             ));
         }
         let range_equals_subnet = range.is_some() && range == subnet;
-        for (option, is_set) in
-            [(ATTACHABLE, self.attachable == Some(true)), (RANGE_GIVEN, range_equals_subnet)]
-        {
+        for (option, is_set) in [
+            (ATTACHABLE, self.attachable == Some(true)),
+            (RANGE_GIVEN, range_equals_subnet),
+            (OVERLAY_GIVEN, is_overlay),
+        ] {
             options.extend(is_set.then(|| (option.to_owned(), String::new())));
         }
         Ok(NewNetwork {
@@ -144,14 +149,20 @@ fn check_name(name: &str) -> Result<(), Invalid> {
     )))
 }
 
-fn check_driver(driver: &str) -> Result<(), Invalid> {
+/// Checks the driver and the scope, and returns whether they select an overlay network.
+fn read_driver(driver: &str, scope: &str) -> Result<bool, Invalid> {
     match driver {
-        "" | super::DRIVER => Ok(()),
+        "" => Ok(scope == super::SWARM_SCOPE),
+        super::DRIVER if scope != super::SWARM_SCOPE => Ok(false),
+        super::OVERLAY if scope != super::LOCAL_SCOPE => Ok(true),
+        super::DRIVER | super::OVERLAY => Err(Invalid::bad(
+            "Scope is refused: the driver bridge has the scope local, and overlay has the scope \
+             swarm, although both span all hosts; leave --scope out",
+        )),
         "macvlan" | "ipvlan" | super::EXTERNAL => Err(Invalid::bad(
             "container networks are created by an operator with berth network set; docker network \
              ls then lists them, and --network joins one",
         )),
-        "overlay" => Err(Invalid::bad("bridge networks already span all hosts; use driver bridge")),
         other => Err(Invalid::NotFound(format!("plugin \"{other}\" not found"))),
     }
 }

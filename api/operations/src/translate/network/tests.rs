@@ -157,7 +157,16 @@ fn only_supported_drivers_and_options_are_accepted() {
     for operator_driver in ["macvlan", "ipvlan", "external"] {
         assert!(driver(operator_driver).contains("berth network set"), "{operator_driver}");
     }
-    assert_eq!(driver("overlay"), "bridge networks already span all hosts; use driver bridge");
+    for (driver, scope, expected) in [
+        ("overlay", "", Some(true)),
+        ("", "swarm", Some(true)),
+        ("bridge", "local", Some(false)),
+        ("bridge", "swarm", None),
+        ("overlay", "local", None),
+    ] {
+        let new = read(json!({"Driver": driver, "Scope": scope})).ok();
+        assert_eq!(new.map(|new| is_overlay(&new.options)), expected, "{driver} {scope}");
+    }
     assert_eq!(driver("weave"), "plugin \"weave\" not found");
     let option = |name: &str, value: &str| check(json!({"Options": {name: value}}));
     assert_eq!(option(MTU_OPTION, "1300"), " 1300");

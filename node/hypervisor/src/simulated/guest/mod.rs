@@ -306,6 +306,7 @@ impl Guest {
             | HostToGuest::Resize { .. }
             | HostToGuest::LogCredit { .. }
             | HostToGuest::Limit(_)
+            | HostToGuest::Secret { .. }
             | HostToGuest::GrowVolume { .. } => {}
         }
     }

@@ -42,7 +42,7 @@ async fn connect(port: u16) -> TcpStream {
 }
 
 /// Checks a request and response between a client and the guest through `port`.
-async fn check(guest: &mut Guest, port: u16) {
+pub(super) async fn check(guest: &mut Guest, port: u16) {
     guest.listen(80);
     let client = actix_rt::spawn(async move {
         let mut stream = connect(port).await;

@@ -165,3 +165,17 @@ fn switch_answers_arp_for_bridge_with_vlan_tagged_nic() {
         assert!(plan.bridges["bn7"].neighbours.is_empty());
     }
 }
+
+#[test]
+fn bridge_answers_arp_for_virtual_ip_with_gateway_mac() {
+    use crate::fabric::services::tests::{VIRTUAL_IP, directory};
+    let mut services = directory([]);
+    for frontend in services.frontends.values_mut() {
+        frontend.addresses[0].network = NetworkId::from_bytes([7; 32]);
+    }
+    let state =
+        NetworkState { services: Arc::new(services), ..NetworkState::clone(fabric().state()) };
+    let fabric = Fabric::new(Arc::new(state), Some(host(1)));
+    let plan = plan(&fabric, &[tap('a')].into(), None, &BTreeMap::new());
+    assert_eq!(plan.bridges["bn7"].neighbours[&VIRTUAL_IP], GATEWAY_MAC);
+}

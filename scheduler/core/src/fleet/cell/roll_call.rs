@@ -108,6 +108,7 @@ impl Fleet {
             | CommandBody::ConfirmFence { .. }
             | CommandBody::DeclareDead { .. }
             | CommandBody::PurgeEndpoint { .. }
+            | CommandBody::Service(_)
             | CommandBody::Relocate(_)
             | CommandBody::InspectVolume { .. }
             | CommandBody::MountFilesLive { .. }
@@ -117,6 +118,7 @@ impl Fleet {
             }
             CommandBody::Bootstrap(_)
             | CommandBody::FoundCell { .. }
+            | CommandBody::Secret(_)
             | CommandBody::CreateCluster { .. }
             | CommandBody::CreateEndpoint { .. }
             | CommandBody::HostSeen { .. }
@@ -330,6 +332,7 @@ impl Fleet {
             meta: at.meta(endpoint, labels),
         };
         self.add_container(at, vm);
+        self.recall_task(at, id);
     }
 
     /// Returns the state of a VM that a host has reported. The VM's full resources are allocated

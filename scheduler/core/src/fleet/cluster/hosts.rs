@@ -100,6 +100,7 @@ impl Fleet {
         if self.indexes.switches.get(&id).copied() != switch {
             self.announce_host(id);
         }
+        self.index_tasks_on(id);
         if event == Some(FleetEventKind::Created) {
             self.await_new_host(id);
         }
@@ -135,6 +136,7 @@ impl Fleet {
                 host.state = HostState::Silent { since: at.time };
                 host.meta.modified = at.index;
                 self.put_host(host);
+                self.index_tasks_on(id);
                 self.mark_host(id, at.index);
                 self.note_opportunity_of_failover(at, id);
                 self.emit_cell_event(at, Subject::Host(id), FleetEventKind::HostSilent);

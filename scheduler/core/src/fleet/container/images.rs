@@ -99,6 +99,10 @@ impl Fleet {
         let untagged: Vec<String> =
             removed.references.into_iter().filter(|name| after.references.remove(name)).collect();
         let whole = removed.whole && after.references.is_empty();
+        if let Some(service) = self.service_using_image(endpoint, id).filter(|_| whole) {
+            let by = format!("service {}", service.name());
+            return Err(Rejection::InUse { what: format!("image {id}"), by });
+        }
         let user = self.users_of_image(id, endpoint).find(|vm| !is_being_removed(vm));
         if let Some(user) = user.filter(|_| whole && !removed.force) {
             let by = format!("container VM {}", user.name);

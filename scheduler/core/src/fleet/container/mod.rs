@@ -184,6 +184,7 @@ impl Fleet {
 
     pub(super) fn start_container(&mut self, at: ApplyContext, id: ContainerId) -> Answer {
         let vm = self.touchable(at, id)?;
+        Self::check_in_slot(vm)?;
         let ended = match &vm.state {
             VmState::Pending { .. } => return Err(Rejection::NotPlaced(id)),
             VmState::Waiting { .. } => return Ok(Change::Nothing),
@@ -279,6 +280,7 @@ impl Fleet {
         let vm = self.touchable(at, id)?;
         let order = order.unwrap_or_else(|| own_stop(vm));
         check_signal(order.signal)?;
+        Self::check_in_slot(vm)?;
         let mut state = vm.state.clone();
         match &mut state {
             VmState::Starting { stop, .. } | VmState::Running { stop, .. } => {

@@ -263,7 +263,8 @@ impl Fleet {
         let not_displaceable = || Rejection::NotDisplaceable(format!("container VM {id}"));
         let vm = self.container(id).ok_or_else(not_displaceable)?;
         let is_needed = self.feature_level >= FeatureLevel::SYSTEM_VMS && self.is_needed(vm);
-        let may_preempt = self.preempts(host) && vm.spec.demand.priority < priority && !is_needed;
+        let is_spare = !is_needed && self.check_minimum(vm).is_ok();
+        let may_preempt = self.preempts(host) && vm.spec.demand.priority < priority && is_spare;
         let order = own_stop(vm);
         let mut state = vm.state.clone();
         match &mut state {

@@ -41,6 +41,7 @@ impl Fleet {
                 self.withdraw(vm);
                 self.announce(vm);
             }
+            self.republish_services();
             self.topology_changed();
         }
         Ok(change)

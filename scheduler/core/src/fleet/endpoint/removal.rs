@@ -31,6 +31,7 @@ impl Fleet {
         self.forget_volume_stores(id);
         self.forget_volume_schedules(id);
         self.forget_networks(at, id);
+        self.forget_swarm(id);
         self.emit(at, id, Subject::Endpoint(id), FleetEventKind::Removed);
         self.events.reserve.forget(id);
         self.docker_events.reserve.forget(id);
@@ -63,6 +64,7 @@ impl Fleet {
     /// later step.
     fn remove_some(&mut self, at: ApplyContext, remove_volumes: bool) {
         let owner = at.endpoint;
+        self.disable_swarm(at);
         // Remove file server VMs last, so that they outlive the containers that mount their
         // volumes, even if those containers are removed in a later batch.
         let is_ordered = self.feature_level >= FeatureLevel::SYSTEM_VMS;
@@ -80,6 +82,7 @@ impl Fleet {
         if self.owned_containers(owner).next().is_some() {
             return;
         }
+        self.remove_unused_secrets(at);
         let volumes = self.volumes_of(owner).filter(|it| it.state != VolumeState::Removing);
         for id in batch(volumes.map(|volume| volume.id)) {
             let _ = self.remove_volume(at, id, !remove_volumes);
@@ -115,9 +118,18 @@ impl Fleet {
                 | CommandBody::CreateVolume(_)
                 | CommandBody::RecordImage(_)
         );
-        if !creates {
-            return Ok(());
+        if creates { self.check_not_being_deleted(owner) } else { Ok(()) }
+    }
+
+    /// Checks that the endpoint exists and accepts new objects.
+    pub(in crate::fleet) fn check_open_endpoint(&self, id: EndpointId) -> Result<(), Rejection> {
+        if id != EndpointId::SYSTEM && !self.endpoints.contains_key(&id) {
+            return Err(Rejection::NoSuchEndpoint);
         }
+        self.check_not_being_deleted(id)
+    }
+
+    fn check_not_being_deleted(&self, owner: EndpointId) -> Result<(), Rejection> {
         match self.endpoint(owner).filter(|endpoint| endpoint.deleting) {
             Some(endpoint) => Err(Rejection::Invalid {
                 what: "endpoint".to_owned(),
@@ -131,8 +143,17 @@ impl Fleet {
 
     /// Names one object that keeps the endpoint from being removed.
     pub fn owned_by(&self, id: EndpointId) -> Option<String> {
-        let vm = self.owned_containers(id).next();
-        vm.map(|vm| format!("container VM {}", vm.name))
+        let service = self.services_of(id).next();
+        service
+            .map(|service| format!("service {}", service.name()))
+            .or_else(|| {
+                self.owned_containers(id).next().map(|vm| format!("container VM {}", vm.name))
+            })
+            .or_else(|| {
+                self.secrets_of(id)
+                    .next()
+                    .map(|it| format!("{} {}", it.kind().name_kind(), it.name))
+            })
             .or_else(|| {
                 let volume = self.volumes().find(|volume| volume.endpoint() == id);
                 volume.map(|volume| format!("volume {}", volume.name))

@@ -85,12 +85,14 @@ impl Indexes {
 
     pub fn take_leases(&mut self, vm: &ContainerVm) {
         for (network, lease) in claimed(vm) {
-            self.leases.remove(&(network, lease, vm.id));
-            if let Some((free, excluded)) =
-                self.free.get_mut(&network).zip(lease.excluded_address())
-            {
-                *free = excluded.min(*free);
-            }
+            self.free_lease(network, lease, vm.id);
+        }
+    }
+
+    pub fn free_lease(&mut self, network: NetworkId, lease: AddressLease, holder: ContainerId) {
+        self.leases.remove(&(network, lease, holder));
+        if let Some((free, excluded)) = self.free.get_mut(&network).zip(lease.excluded_address()) {
+            *free = excluded.min(*free);
         }
     }
 
@@ -143,6 +145,11 @@ impl Fleet {
         nic: &Nic,
         is_up: bool,
     ) -> Result<(), Rejection> {
+        let mut claimants = self.indexes.claimants(nic.network, AddressLease::Address(nic.address));
+        if let Some(service) = claimants.find_map(|holder| self.holding_service(holder)) {
+            let what = format!("address {}", nic.address);
+            return Err(Rejection::InUse { what, by: format!("service {}", service.name()) });
+        }
         let kept = self.network(nic.network).map(Network::kept_addresses);
         let keeps_all = kept == Some(KeptAddresses::All);
         for lease in AddressLease::held_by(nic, is_up || keeps_all) {

@@ -65,6 +65,7 @@ pub struct NetworkLocations {
     pub addresses: OrdMap<HostId, Arc<HostAddresses>>,
     /// The clusters, whose settings determine which hosts serve published ports.
     pub clusters: OrdMap<ClusterId, Arc<Cluster>>,
+    pub(crate) services: super::ServiceIndex,
 }
 
 impl Indexes {
@@ -147,6 +148,7 @@ impl Fleet {
             switches: self.indexes.switches.clone(),
             addresses: self.indexes.host_addresses.clone(),
             clusters: self.clusters.clone(),
+            services: self.indexes.services.clone(),
         }
     }
 }
@@ -226,6 +228,10 @@ impl Fleet {
             .network(id)
             .filter(|network| at.may_touch(network.meta.endpoint) && id.shared_volume().is_none());
         let network = network.ok_or_else(|| Rejection::NoSuchNetwork(id.to_string()))?;
+        if let Some(service) = self.services_on(id).next() {
+            let what = format!("network {}", network.name);
+            return Err(Rejection::InUse { what, by: format!("service {}", service.name()) });
+        }
         let is_external = network.outer.is_some();
         let blocks_removal = |vm: &&ContainerVm| is_external || vm.state.holds_volumes();
         if let Some(user) = self.network_users(id).find(blocks_removal) {

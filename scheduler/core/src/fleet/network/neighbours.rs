@@ -94,6 +94,7 @@ impl Fleet {
             self.withdraw(vm);
             self.announce(vm);
         }
+        self.republish_services();
     }
 
     /// Returns the cluster and switch address of `host`, or `None` if `host` is `None` or has no

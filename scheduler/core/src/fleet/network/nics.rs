@@ -350,7 +350,7 @@ pub(in crate::fleet) fn check_address(
     }
 }
 
-fn check_port(port: &PublishedPort) -> Result<(), Rejection> {
+pub(super) fn check_port(port: &PublishedPort) -> Result<(), Rejection> {
     let (first, last) = port.among;
     if port.port > 0 && (port.among == (0, 0) || 0 < first && first <= last) {
         return Ok(());

@@ -34,6 +34,9 @@ const EPHEMERAL_PORTS: (u16, u16) = (32_768, 60_999);
 const CELL_WIDE_CLUSTERS_MAX: usize = 8;
 const OTHER_ENDPOINT: &str = "another endpoint";
 
+/// The container VM or service that is to hold a port, and its endpoint.
+type Holder = (ContainerId, EndpointId);
+
 /// The container VM that a published port forwards to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PublishedPorts {
@@ -72,7 +75,7 @@ enum PortOwner {
 
 impl Indexes {
     /// Sets or removes a published port.
-    fn put_port(&mut self, port: HostPort, published: Option<PublishedPorts>) {
+    pub fn put_port(&mut self, port: HostPort, published: Option<PublishedPorts>) {
         if let Some(before) = self.published.remove(&port) {
             self.directory.remove_port(port, &before);
             if let Some(count) = self.port_scopes.remove(&before.served_by).filter(|it| *it > 1) {
@@ -84,6 +87,11 @@ impl Indexes {
             *self.port_scopes.entry(published.served_by.clone()).or_default() += 1;
             self.published.insert(port, published);
         }
+    }
+
+    /// Reserves a port for a service, whose backends are in the service directory.
+    pub fn hold_port(&mut self, port: HostPort, holder: ContainerId, served_by: ServingClusters) {
+        self.put_port(port, Some(PublishedPorts { container: holder, at: None, served_by }));
     }
 
     /// Lowers the lower bound from which the search for a free host port starts, so that the freed
@@ -163,16 +171,47 @@ impl Fleet {
         let mut ports = Vec::new();
         for port in &own.ports {
             self.check_port_address(port.address)?;
-            let taken = match self.reserved_ports(id) {
-                [] => {
-                    let from = self.first_free(id, port);
-                    self.free_port(id, port, from, &ports)?
-                }
-                reserved => self.free_reserved_port(id, port, reserved, &ports)?,
-            };
+            let taken = self.allocate_port((id, self.owner_of(id)), port, &ports)?;
             ports.push(PublishedPort { taken, ..port.clone() });
         }
         Ok(ports)
+    }
+
+    /// Chooses a host port for a service that already has the ports `own`.
+    pub(in crate::fleet) fn allocate_service_port(
+        &self,
+        holder: Holder,
+        port: &PublishedPort,
+        own: &[PublishedPort],
+    ) -> Result<u16, Rejection> {
+        super::nics::check_port(port)?;
+        self.search_port(holder, port, own)
+    }
+
+    fn allocate_port(
+        &mut self,
+        holder: Holder,
+        port: &PublishedPort,
+        own: &[PublishedPort],
+    ) -> Result<u16, Rejection> {
+        if !self.reserved_ports(holder.1).is_empty() {
+            return self.search_port(holder, port, own);
+        }
+        let from = self.first_free(holder.0, port);
+        self.free_port(holder, port, from, own)
+    }
+
+    /// Like [`Self::allocate_port`], without the search hint.
+    fn search_port(
+        &self,
+        holder: Holder,
+        port: &PublishedPort,
+        own: &[PublishedPort],
+    ) -> Result<u16, Rejection> {
+        match self.reserved_ports(holder.1) {
+            [] => self.free_port(holder, port, range(port).0, own),
+            reserved => self.free_reserved_port(holder, port, reserved, own),
+        }
     }
 
     /// Chooses the host port for a published port that a running VM's node reported after a
@@ -192,27 +231,27 @@ impl Fleet {
         if port.taken > 0 && !is_own && self.port_holder(id, &wanted).is_none() {
             return port.taken;
         }
-        let free = match self.reserved_ports(id) {
-            [] => self.free_port(id, port, range(port).0, &restored.ports),
-            reserved => self.free_reserved_port(id, port, reserved, &restored.ports),
-        };
-        free.unwrap_or(0)
+        self.search_port((id, self.owner_of(id)), port, &restored.ports).unwrap_or(0)
     }
 
     fn owner_of(&self, id: ContainerId) -> EndpointId {
-        self.container(id).map_or(EndpointId::SYSTEM, ContainerVm::endpoint)
+        let of_service = || Some(self.holding_service(id)?.meta.endpoint);
+        self.container(id)
+            .map(ContainerVm::endpoint)
+            .or_else(of_service)
+            .unwrap_or(EndpointId::SYSTEM)
     }
 
-    /// The host port ranges that the container VM's endpoint has reserved.
-    fn reserved_ports(&self, id: ContainerId) -> &[PortRange] {
-        self.endpoint(self.owner_of(id)).map_or(&[], |endpoint| &endpoint.policy.ports)
+    /// The host port ranges that the endpoint has reserved.
+    fn reserved_ports(&self, owner: EndpointId) -> &[PortRange] {
+        self.endpoint(owner).map_or(&[], |endpoint| &endpoint.policy.ports)
     }
 
     /// Returns the first free host port that is both in the range that the client requested and in
     /// a range that the endpoint has reserved.
     fn free_reserved_port(
         &self,
-        id: ContainerId,
+        holder: Holder,
         port: &PublishedPort,
         reserved: &[PortRange],
         own: &[PublishedPort],
@@ -221,7 +260,7 @@ impl Fleet {
         let (wanted, mut refusal) = (PortRange { first, last }, None);
         for range in reserved.iter().filter(|range| range.overlaps(wanted)) {
             let among = (first.max(range.first), last.min(range.last));
-            match self.free_port(id, &PublishedPort { among, ..port.clone() }, among.0, own) {
+            match self.free_port(holder, &PublishedPort { among, ..port.clone() }, among.0, own) {
                 Ok(taken) => return Ok(taken),
                 Err(taken) => refusal = Some(taken),
             }
@@ -265,7 +304,7 @@ impl Fleet {
     /// port.
     fn free_port(
         &self,
-        id: ContainerId,
+        (id, endpoint): Holder,
         port: &PublishedPort,
         from: u16,
         own: &[PublishedPort],
@@ -276,7 +315,7 @@ impl Fleet {
                 && (first..=last).contains(&other.taken)
         };
         let from = own.iter().rfind(alike).map_or(from, |other| other.taken);
-        let (mut conflict, endpoint) = (None, self.owner_of(id));
+        let mut conflict = None;
         for taken in (from..=last).chain(first..from) {
             let wanted = HostPort { port: taken, ..host_port(port) };
             let holder = if own.iter().any(|other| conflicts(&host_port(other), &wanted)) {
@@ -302,10 +341,10 @@ impl Fleet {
         let holder = match conflict {
             Some(PortOwner::Container(holder)) if is_foreign(holder) => OTHER_ENDPOINT.to_owned(),
             Some(PortOwner::OtherEndpoint) => OTHER_ENDPOINT.to_owned(),
-            Some(PortOwner::Container(holder)) => {
-                let name = self.container(holder).map_or("", |vm| &vm.name);
-                format!("container {name}")
-            }
+            Some(PortOwner::Container(holder)) => match self.holding_service(holder) {
+                Some(service) => format!("service {}", service.name()),
+                None => format!("container {}", self.container(holder).map_or("", |vm| &vm.name)),
+            },
             Some(PortOwner::Hosts) | None => "the hosts themselves".to_owned(),
         };
         Err(Rejection::PortTaken { port: format!("{}:{ports}", port.address), holder })
@@ -371,11 +410,11 @@ impl Fleet {
             || self.serving_clusters(vm.endpoint(), None).contains(cluster)
     }
 
-    /// Returns the clusters that serve the ports of an endpoint's container VM that runs in `cluster`.
-    fn serving_clusters(
+    /// Returns the clusters that serve the ports of an endpoint's container VM or service.
+    pub(in crate::fleet) fn serving_clusters(
         &self,
         endpoint: EndpointId,
-        cluster: Option<ClusterId>,
+        running_in: impl IntoIterator<Item = ClusterId>,
     ) -> ServingClusters {
         let Some(endpoint) = self.endpoint(endpoint) else { return ServingClusters::All };
         // Later clusters do not count, so that adding a cluster never takes a port away from a host.
@@ -384,7 +423,7 @@ impl Fleet {
         if listed.is_empty() && older.nth(CELL_WIDE_CLUSTERS_MAX).is_none() {
             return ServingClusters::All;
         }
-        ServingClusters::Only(Arc::new(listed.iter().copied().chain(cluster).collect()))
+        ServingClusters::Only(Arc::new(listed.iter().copied().chain(running_in).collect()))
     }
 
     /// Removes the VM's published ports from the index of host ports. Leaves entries of other VMs
@@ -404,7 +443,7 @@ fn range(port: &PublishedPort) -> (u16, u16) {
     if port.among == (0, 0) { EPHEMERAL_PORTS } else { port.among }
 }
 
-fn host_port(port: &PublishedPort) -> HostPort {
+pub(in crate::fleet) fn host_port(port: &PublishedPort) -> HostPort {
     HostPort { protocol: port.protocol, port: port.taken, address: port.address }
 }
 

@@ -211,8 +211,7 @@ impl Fleet {
     }
 
     fn least_of_datastores(&self, group: &GroupCounts, request: &AdmissionRequest<'_>) -> u32 {
-        let fewest = |datastore: &Datastore| group.subjects_in(Bucket::datastore(datastore.id));
-        let is_eligible = |datastore: &&Datastore| {
+        let is_eligible = |datastore: &Datastore| {
             self.suits_any_disk(datastore, request)
                 && datastore
                     .hosts
@@ -220,7 +219,20 @@ impl Fleet {
                     .filter_map(|id| self.host(*id))
                     .any(|host| self.could_take(host, request))
         };
-        self.datastores().filter(is_eligible).map(fewest).min().unwrap_or(0)
+        let is_everywhere = group.occupied() as usize >= self.datastores.len();
+        let floor = group.lowest().filter(|_| is_everywhere).unwrap_or(0);
+        let mut least = None;
+        // Placement breaks ties by the lowest ID, so the search usually ends at the last datastore.
+        for datastore in self.datastores.values().rev().map(|it| &**it) {
+            let subjects = group.subjects_in(Bucket::datastore(datastore.id));
+            if least.is_none_or(|least| subjects < least) && is_eligible(datastore) {
+                if subjects <= floor {
+                    return subjects;
+                }
+                least = Some(subjects);
+            }
+        }
+        least.unwrap_or(0)
     }
 
     /// Whether the host accepts placements and matches the request's constraints, regardless of the

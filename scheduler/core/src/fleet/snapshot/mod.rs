@@ -10,6 +10,7 @@ mod v5;
 mod v6;
 mod v7;
 mod v8;
+mod v9;
 
 use super::Fleet;
 use super::format::FormatError;
@@ -29,8 +30,10 @@ impl Fleet {
             v6::VERSION
         } else if self.feature_level < FeatureLevel::EXTENSIONS {
             v7::VERSION
-        } else {
+        } else if self.feature_level < FeatureLevel::SERVICES {
             v8::VERSION
+        } else {
+            v9::VERSION
         }
     }
 
@@ -41,19 +44,21 @@ impl Fleet {
             v5::VERSION => v5::encode(self),
             v6::VERSION => v6::encode(self),
             v7::VERSION => v7::encode(self),
-            _ => v8::encode(self),
+            v8::VERSION => v8::encode(self),
+            _ => v9::encode(self),
         };
         envelope::seal(SNAPSHOT, version, &payload)
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Fleet, FormatError> {
-        let (version, payload) = envelope::open(SNAPSHOT, v4::VERSION..=v8::VERSION, bytes)?;
+        let (version, payload) = envelope::open(SNAPSHOT, v4::VERSION..=v9::VERSION, bytes)?;
         let mut fleet = match version {
             v4::VERSION => v4::decode(payload)?,
             v5::VERSION => v5::decode(payload)?,
             v6::VERSION => v6::decode(payload)?,
             v7::VERSION => v7::decode(payload)?,
-            _ => v8::decode(payload)?,
+            v8::VERSION => v8::decode(payload)?,
+            _ => v9::decode(payload)?,
         };
         fleet.rebuild();
         fleet.check_contents().map_err(FormatError::Contradiction)?;

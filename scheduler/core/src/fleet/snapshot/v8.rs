@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 pub(super) const VERSION: u16 = 8;
 
-type SnapshotIn = (v5::SnapshotIn, v6::Tenancy, Vec<(u64, ListenAddress)>, Vec<u8>);
+pub(super) type SnapshotIn = (v5::SnapshotIn, v6::Tenancy, Vec<(u64, ListenAddress)>, Vec<u8>);
 
 pub(super) fn encode(fleet: &Fleet) -> Vec<u8> {
     let section = codec::encode(&fleet.extensions().collect::<Vec<_>>());
@@ -25,10 +25,15 @@ pub(super) fn encode(fleet: &Fleet) -> Vec<u8> {
 
 /// Decodes a fleet, without rebuilding its names and indexes.
 pub(super) fn decode(payload: &[u8]) -> Result<Fleet, FormatError> {
-    let (read, tenancy, addresses, section): SnapshotIn = codec::decode(payload, payload.len())?;
+    fleet_of(codec::decode(payload, payload.len())?, payload.len())
+}
+
+/// `size` is the length of the whole payload, which bounds the allocations.
+pub(super) fn fleet_of(snapshot: SnapshotIn, size: usize) -> Result<Fleet, FormatError> {
+    let (read, tenancy, addresses, section) = snapshot;
     let mut fleet = v6::fleet_of(read, tenancy)?;
     fleet.api_addresses = addresses.into_iter().collect();
-    let extensions: Vec<(Record, Extension)> = codec::decode(&section, payload.len())?;
+    let extensions: Vec<(Record, Extension)> = codec::decode(&section, size)?;
     for (record, extension) in extensions {
         let missing =
             || FormatError::Contradiction(format!("{record:?} has settings but does not exist"));

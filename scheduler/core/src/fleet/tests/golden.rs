@@ -5,6 +5,7 @@ mod api_addresses;
 mod level_10;
 mod level_11;
 mod level_12;
+mod level_14;
 mod tenants;
 
 use super::super::format::{decode_command, encode_command};

@@ -27,6 +27,7 @@ mod revocations;
 mod rules;
 mod rules_random;
 mod scale;
+mod secrets;
 mod shared_volumes;
 mod static_addresses;
 mod status;

@@ -12,7 +12,7 @@ use berth_model::command::{CommandBody, Decision, PlaceItem, Planned};
 use berth_model::event::FleetEventKind;
 use berth_model::{ContainerId, EndpointId, FeatureLevel, Timestamp};
 use proptest::prelude::*;
-use strategies::{step, with_current_job, with_migration_number};
+use strategies::{step, with_current_job, with_migration_number, with_service_version};
 
 /// Returns the number of items that a command places or preempts, or `None` if it is not a
 /// placement command.
@@ -56,6 +56,7 @@ proptest! {
             let untouched = one.clone();
             let placed = placed_items(&command.body);
             let command = with_migration_number(&one, with_current_job(&one, command));
+            let command = with_service_version(&one, command);
             let answer = one.apply(index, time, command.clone());
             prop_assert_eq!(&answer, &two.apply(index, time, command));
             prop_assert_eq!(one.check_invariants(), Ok(()));

@@ -69,7 +69,7 @@ impl Fleet {
                 let is_store = self.volume(mount.volume).is_some_and(Volume::holds_pushed_files);
                 mount.pushed_path().filter(|_| is_store)
             }
-            Mount::Own(_) | Mount::Device(_) => None,
+            Mount::Own(_) | Mount::Device(_) | Mount::Secret(_) => None,
         }
     }
 
@@ -111,7 +111,7 @@ impl Fleet {
             };
             let live = match &mounts[index] {
                 Mount::Volume(mount) => mount.clone(),
-                copy @ (Mount::Copy(_) | Mount::Own(_) | Mount::Device(_)) => {
+                copy @ (Mount::Copy(_) | Mount::Own(_) | Mount::Device(_) | Mount::Secret(_)) => {
                     VolumeMount::of_pushed(
                         VolumeId::from_bytes([0; 16]),
                         &source,

@@ -97,7 +97,11 @@ impl Fleet {
             Mount::Copy(copy) if sources.contains(&copy.source) => {
                 Mount::Volume(VolumeMount::of_pushed(volume, &copy.source, copy.path, true))
             }
-            Mount::Copy(_) | Mount::Own(_) | Mount::Volume(_) | Mount::Device(_) => mount,
+            Mount::Copy(_)
+            | Mount::Own(_)
+            | Mount::Volume(_)
+            | Mount::Device(_)
+            | Mount::Secret(_) => mount,
         });
         let volumes = mounts.map(|mount| mount.text()).collect();
         let mut spec = ContainerSpec { volumes, ..ContainerSpec::clone(&vm.spec) };

@@ -114,6 +114,7 @@ impl Fleet {
         {
             spec.demand.host_labels.insert(FILES_LABEL.to_owned(), KNOWN.to_owned());
         }
+        self.add_secret_demand(endpoint, spec)?;
         for id in spec.shared_volumes() {
             self.mountable(endpoint, id)?;
         }
@@ -313,7 +314,7 @@ fn with_volumes(
         return Arc::clone(spec);
     }
     let mounts = spec.mounts().map(|mount| match mount {
-        Mount::Own(_) | Mount::Device(_) | Mount::Copy(_) => mount.text(),
+        Mount::Own(_) | Mount::Device(_) | Mount::Copy(_) | Mount::Secret(_) => mount.text(),
         Mount::Volume(mount) => {
             let is_client = mount.link.is_some_and(|link| link.is_client());
             let found =

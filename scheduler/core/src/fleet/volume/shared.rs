@@ -367,7 +367,11 @@ pub(super) fn set_link(spec: &mut ContainerSpec, volume: VolumeId, link: Storage
         Mount::Volume(it) if it.volume == volume => {
             Mount::Volume(VolumeMount { link: Some(link), ..it })
         }
-        other @ (Mount::Volume(_) | Mount::Own(_) | Mount::Device(_) | Mount::Copy(_)) => other,
+        other @ (Mount::Volume(_)
+        | Mount::Own(_)
+        | Mount::Device(_)
+        | Mount::Copy(_)
+        | Mount::Secret(_)) => other,
     });
     spec.volumes = linked.map(|mount| mount.text()).collect();
 }

@@ -9,7 +9,7 @@
 
 use super::dense::Dense;
 use super::layout::{Axis, MIXED, NONE};
-use super::tree::SearchFilter;
+use super::tree::{BLOCK, SearchFilter};
 use super::views::CountsView;
 use crate::fleet::rules::{Bucket, PlacementBuckets, RuleMatch, breaks, cost};
 use berth_model::{Bytes, RuleKind, Scope, Strength};
@@ -158,9 +158,22 @@ impl<'a> RuleCheck<'a> {
         }
         match (self.axis, dense.layout.hosts[leaf]) {
             (Some(axis), _) => self.breaks_in(axis, axis.of_leaf[leaf]),
-            (None, Some(host)) => self.breaks_at(Bucket::host(host)),
+            (None, Some(host)) => {
+                let by_lookup = || self.breaks_at(Bucket::host(host));
+                let found = self.fewest_breaks(leaf..leaf + 1);
+                debug_assert!(found.is_none_or(|found| found == by_lookup()));
+                found.unwrap_or_else(by_lookup)
+            }
             (None, None) => 0,
         }
+    }
+
+    /// The fewest violations of a `Spread` rule over hosts that a placement at one of `leaves` would
+    /// cause. `None` if the view has no counts by leaf.
+    fn fewest_breaks(&self, leaves: Range<usize>) -> Option<u32> {
+        let subjects = self.view.on_leaves.get(leaves)?.iter().min()?;
+        let RuleKind::Spread { max_skew, .. } = self.rule_match.kind() else { return None };
+        Some(subjects.saturating_add(1).saturating_sub(self.least.saturating_add(*max_skew)))
     }
 
     /// Converts a violation count to a penalty. Returns `None` if a required rule is violated.
@@ -237,11 +250,12 @@ impl<L: FinalCheck> SearchFilter for HostChecks<'_, L> {
             }
         }
         for rule in &self.rules {
-            let Some(axis) = rule.axis else { continue };
-            let number = axis.of_block[block];
-            if number != MIXED {
-                added = added.saturating_add(rule.penalty_for(rule.breaks_in(axis, number))?);
-            }
+            let breaks = match rule.axis.map(|axis| (axis, axis.of_block[block])) {
+                Some((_, MIXED)) => continue,
+                Some((axis, number)) => rule.breaks_in(axis, number),
+                None => rule.fewest_breaks(block * BLOCK..(block + 1) * BLOCK).unwrap_or(0),
+            };
+            added = added.saturating_add(rule.penalty_for(breaks)?);
         }
         Some(added)
     }

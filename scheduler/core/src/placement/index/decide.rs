@@ -299,19 +299,23 @@ impl PlacementIndex {
                 && self.meets_pins(leaf, query.demand, request.anchors())
                 && demanded(leaf)
         };
-        let subjects = |leaf: usize| match dense.layout.axis(scope) {
+        let axis = dense.layout.axis(scope);
+        let subjects = |leaf: usize| match axis {
             Some(axis) => view.subjects.get(axis.of_leaf[leaf] as usize).copied(),
             None if *scope == Scope::Host => {
-                Some(view.group.subjects_in(Bucket::host(dense.layout.hosts[leaf]?)))
+                let bucket = Bucket::host(dense.layout.hosts[leaf]?);
+                let counted = view.on_leaves.get(leaf).copied();
+                counted.or_else(|| Some(view.group.subjects_in(bucket)))
             }
             None => None,
         };
-        // No bucket has fewer than `floor`, so the search usually ends at one of the first hosts.
+        // No bucket has fewer than `floor`. Placement breaks ties from the left, so a search from the
+        // right usually ends at once.
         let floor = self.fleet.level(scope).map_or(0, |level| least(Some(&view.group), level));
         let leaves: Box<dyn Iterator<Item = usize>> = match self.fleet.constraint_bound(&request) {
-            HostBound::Cell => Box::new(0..dense.rows.len()),
+            HostBound::Cell => Box::new((0..dense.rows.len()).rev()),
             bound @ (HostBound::Host(_) | HostBound::Clusters(_) | HostBound::Datastore(_)) => {
-                Box::new(dense.leaves_in(&bound).into_iter())
+                Box::new(dense.leaves_in(&bound).into_iter().rev())
             }
         };
         let mut fewest = None;

@@ -11,11 +11,14 @@ use super::layout::LeafLayout;
 use super::tickets::{TicketAllocation, Tickets};
 use crate::fleet::Fleet;
 use crate::fleet::rules::{Bucket, GroupCounts, GroupKey, RuleMatch};
-use berth_model::Scope;
+use berth_model::{HostId, RuleKind, Scope};
 use std::collections::BTreeMap;
 
 /// Maximum number of rule groups whose counts are cached.
 const VIEWS_MAX: usize = 4096;
+/// The number of placements after which a view fills [`CountsView::on_leaves`]. Filling it costs
+/// about as much as one search that visits every host.
+const DENSE_AFTER: u32 = 16;
 
 /// Number of VMs that one placement rule group has in each bucket (such as a host or fault domain),
 /// including placements that are proposed but not committed.
@@ -27,6 +30,11 @@ pub struct CountsView {
     /// bucket number. Not filled for rules with other scopes.
     pub subjects: Vec<u32>,
     pub peers: Vec<u32>,
+    /// For a `Spread` rule over hosts, the number of selected placements at each leaf, and `u32::MAX`
+    /// for padding. Empty until a batch of placements makes it worthwhile.
+    pub on_leaves: Vec<u32>,
+    /// Number of placements that were added since the view was built.
+    added: u32,
 }
 
 /// Cache of each placement rule group's VM counts, including uncommitted placements.
@@ -74,6 +82,9 @@ impl CountsViews {
                 for bucket in buckets {
                     view.renumber(*bucket, layout);
                 }
+                if matches!(rule_match.kind(), RuleKind::Spread { scope: Scope::Host, .. }) {
+                    view.count_on_leaf(allocation.leaf, layout);
+                }
             }
         }
     }
@@ -95,7 +106,9 @@ impl CountsView {
     ) -> CountsView {
         let group = group_of(key, fleet, tickets);
         let size = layout.axis(&scope).map_or(0, |axis| axis.buckets.len());
-        let mut view = CountsView { group, scope, subjects: vec![0; size], peers: vec![0; size] };
+        let (subjects, peers) = (vec![0; size], vec![0; size]);
+        let mut view =
+            CountsView { group, scope, subjects, peers, on_leaves: Vec::new(), added: 0 };
         if let Some(axis) = layout.axis(&view.scope) {
             for (bucket, tally) in view.group.buckets() {
                 if let Some(number) = axis.number(bucket) {
@@ -105,6 +118,20 @@ impl CountsView {
             }
         }
         view
+    }
+
+    /// Updates `on_leaves` after a placement at `leaf` has entered the group.
+    fn count_on_leaf(&mut self, leaf: usize, layout: &LeafLayout) {
+        let group = &self.group;
+        let count = |host: &Option<HostId>| {
+            host.map_or(u32::MAX, |host| group.subjects_in(Bucket::host(host)))
+        };
+        self.added += 1;
+        if self.added == DENSE_AFTER {
+            self.on_leaves = layout.hosts.iter().map(count).collect();
+        } else if let Some(subjects) = self.on_leaves.get_mut(leaf) {
+            *subjects = count(&layout.hosts[leaf]);
+        }
     }
 
     fn renumber(&mut self, bucket: Bucket, layout: &LeafLayout) {

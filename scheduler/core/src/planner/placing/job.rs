@@ -246,6 +246,9 @@ pub(super) fn is_retryable(rejection: &Rejection) -> bool {
         | Rejection::Immovable { .. }
         | Rejection::Migrating { .. }
         | Rejection::RollingConflict(_)
+        | Rejection::NoSuchService(_)
+        | Rejection::NoSuchSecret { .. }
+        | Rejection::ServiceConflict(_)
         | Rejection::PortTaken { .. } => false,
     }
 }

@@ -5,6 +5,7 @@
 
 mod admission;
 mod rules;
+pub mod services;
 
 use berth_model::{
     Bytes, ClusterId, ContainerId, ContainerVm, Datastore, DatastoreId, Demand, EndpointId, Epoch,

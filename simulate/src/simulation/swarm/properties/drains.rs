@@ -3,6 +3,7 @@
 
 use crate::simulation::swarm::Violation;
 use crate::simulation::swarm::cell::Cell;
+use crate::simulation::swarm::oracle::services::{is_ready, may_stop};
 use crate::simulation::swarm::oracle::{Oracle, Request, Verdict, is_connected};
 use berth_model::availability::{HaPolicy, Mobility};
 use berth_model::mobility::MigrationBlocker;
@@ -40,6 +41,9 @@ fn is_valid_blocker(fleet: &Fleet, leaving: &Leaving) -> bool {
         MigrationBlocker::Never => HaPolicy::of(&vm.spec).mobility == Mobility::Never,
         MigrationBlocker::Pinned => vm.spec.demand.host.is_some(),
         MigrationBlocker::PinnedToCluster => vm.spec.demand.cluster.is_some(),
+        MigrationBlocker::MinimumReady { .. } => {
+            is_ready(fleet, vm) && (!may_stop(fleet, vm) || fleet.companions(vm.id).len() > 1)
+        }
         MigrationBlocker::Limit { .. }
         | MigrationBlocker::Moving
         | MigrationBlocker::Starting
@@ -73,6 +77,11 @@ fn can_leave<'a>(
         let is_movable = |it: &&Host| is_connected(it) && it.cluster == from.cluster;
         let Some(source) = fleet.host(host).filter(is_movable) else { return false };
         if !is_target || HaPolicy::of(&vm.spec).mobility == Mobility::Never {
+            return false;
+        }
+        // The oracle does not add up the replicas that several cold moves of a group would stop.
+        let is_cold = HaPolicy::of(&vm.spec).mobility == Mobility::Cold;
+        if is_cold && is_ready(fleet, vm) && !(group.is_empty() && may_stop(fleet, vm)) {
             return false;
         }
         let mut request = oracle.request(vm);

@@ -8,6 +8,9 @@
 //! | reservation | `reservations` | a VM inherits its reservation, which decides only its first start |
 //! | violated rule | `moves` | a move that leaves all rules no worse is accepted, and violations are repaired |
 //! | safety | `safety` | the oracle admits every start and move |
+//! | slots | `services` | a service's slot has one task, or two of different templates |
+//! | minimum | `services` | no move, preemption or rollout leaves a service too few ready replicas |
+//! | convergence | `services` | a service converges, or its status names an obstacle that exists |
 
 mod drains;
 mod dry_runs;
@@ -16,16 +19,17 @@ mod moves;
 mod progress;
 mod reservations;
 mod safety;
+mod services;
 mod what_if;
 
 pub use moves::migrate_by_name;
 pub use reservations::{convert, unpin};
-pub use safety::check_step;
 pub use what_if::failure_domain;
 
 use super::Violation;
 use super::cell::Cell;
 use super::oracle::Oracle;
+use crate::simulation::invariants::Step;
 
 type Experiment = fn(&mut Cell) -> Result<(), Violation>;
 
@@ -41,11 +45,18 @@ const EXPERIMENTS: [(&str, Experiment); 9] = [
     ("migration", moves::complete_migration),
 ];
 
+/// Checks the properties that must hold after every command.
+pub fn check_step(cell: &Cell, step: &Step<'_>) -> Result<(), Violation> {
+    safety::check_step(cell, step)?;
+    services::check_step(cell, step)
+}
+
 /// Checks the properties that must hold once the cell has reached a steady state.
 pub fn check_settled(cell: &Cell) -> Result<(), Violation> {
     let oracle = Oracle::new(&cell.fleet);
     progress::check(cell, &oracle)?;
     drains::check(cell, &oracle)?;
+    services::check_settled(cell)?;
     moves::check_repairs(cell, &oracle)
 }
 

@@ -4,6 +4,7 @@
 use crate::simulation::swarm::Violation;
 use crate::simulation::swarm::cell::Cell;
 use crate::simulation::swarm::coverage::Occasion;
+use crate::simulation::swarm::oracle::services::may_stop;
 use crate::simulation::swarm::oracle::{Oracle, Verdict, is_connected};
 use berth_model::availability::{HaPolicy, Mobility};
 use berth_model::mobility::{Cause, MigrationReason, Move};
@@ -31,6 +32,7 @@ pub fn migrate_by_name(cell: &mut Cell) -> Result<Vec<Move>, Violation> {
     let must_succeed = is_quiet
         && fleet.feature_level() >= FeatureLevel::VIOLATED_RULES
         && fleet.companions(vm.id).len() == 1
+        && may_stop(&fleet, vm)
         && oracle.moves(&request, from, to) == Verdict::Yes;
     if must_succeed && !oracle.broken_rules(&request, to).is_empty() {
         cell.count("moves under violated rules");
@@ -72,7 +74,8 @@ pub fn check_repairs<'a>(cell: &'a Cell, oracle: &Oracle<'a>) -> Result<(), Viol
         let Some(from) = running_on(fleet, vm) else { continue };
         let (others, request) = (oracle.without(&[Victim::ContainerVm(vm.id)]), oracle.request(vm));
         let broken = others.broken_rules(&request, from);
-        if broken.is_empty() || others.has_affinity_rule(&request) {
+        let is_held = HaPolicy::of(&vm.spec).mobility == Mobility::Cold && !may_stop(fleet, vm);
+        if broken.is_empty() || is_held || others.has_affinity_rule(&request) {
             continue;
         }
         cell.count("repairs of rules");

@@ -3,6 +3,7 @@
 
 use crate::simulation::swarm::Violation;
 use crate::simulation::swarm::cell::Cell;
+use crate::simulation::swarm::oracle::services::{is_active, is_ready};
 use crate::simulation::swarm::oracle::{CAPACITY, Oracle, Request, Verdict, is_connected, volumes};
 use berth_model::availability::HaPolicy;
 use berth_model::{ContainerVm, Host, Victim, VmState};
@@ -12,7 +13,11 @@ pub fn check(cell: &Cell, oracle: &Oracle<'_>) -> Result<(), Violation> {
     let fleet = &*cell.fleet;
     for vm in fleet.containers() {
         let is_needed = vm.spec.mounted().into_keys().any(|volume| fleet.needs_file_server(volume));
-        let should_run = cell.should_run.contains(&vm.id) || vm.is_system_vm() && is_needed;
+        let should_run = match vm.task() {
+            // `services` checks the tasks that have ended.
+            Some(_) => is_active(vm) && vm.state.charged().is_some() && !vm.state.is_stopping(),
+            None => cell.should_run.contains(&vm.id) || vm.is_system_vm() && is_needed,
+        };
         let host = cell.host_of(vm.id).and_then(|id| fleet.host(id));
         let problem = match (&vm.state, host) {
             (_, Some(host)) if !is_connected(host) => {
@@ -119,7 +124,10 @@ fn can_preempt<'a>(
     host: &'a Host,
 ) -> bool {
     let is_protected = |victim: &Victim| match victim {
-        Victim::ContainerVm(id) => fleet.container(*id).is_some_and(ContainerVm::is_system_vm),
+        // The planner considers only as many ready tasks as their service can spare.
+        Victim::ContainerVm(id) => {
+            fleet.container(*id).is_some_and(|vm| vm.is_system_vm() || is_ready(fleet, vm))
+        }
         Victim::Reservation(_) => false,
     };
     fleet.cluster(host.cluster).is_some_and(|cluster| cluster.policy.preemption)

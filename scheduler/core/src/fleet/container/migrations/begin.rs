@@ -126,7 +126,11 @@ impl Fleet {
             return Err(invalid("number of moves", &moves.len().to_string(), &rule));
         }
         let checked = moves.iter().map(|one| self.check_single_move(at, *one));
-        let mut waiting: Vec<_> = checked.collect::<Result<_, _>>()?;
+        let mut waiting: Vec<(MigrationCandidate, HostId, Manner)> =
+            checked.collect::<Result<_, _>>()?;
+        let stopping = waiting.iter().filter(|(_, _, mode)| *mode == Manner::Cold);
+        let stopping = stopping.map(|(candidate, ..)| &*candidate.vm);
+        self.check_minimums(stopping).map_err(|(vm, why)| immovable(vm, why))?;
         if let Some(disks) = disks {
             let own = waiting.iter_mut().find(|(it, ..)| it.vm.id == disks.container);
             let Some((candidate, ..)) = own else {

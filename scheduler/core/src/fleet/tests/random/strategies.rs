@@ -4,10 +4,12 @@
 mod extensions;
 mod migrations;
 mod networks;
+mod services;
 mod tenants;
 mod volumes;
 
 pub use migrations::{migration_commands, with_migration_number};
+pub use services::with_service_version;
 pub use tenants::tenant_commands;
 pub use volumes::with_current_job;
 
@@ -50,6 +52,7 @@ fn body() -> impl Strategy<Value = CommandBody> {
         4 => migration_commands(),
         5 => tenant_commands(),
         4 => extensions::extension_commands(),
+        8 => services::service_commands(),
     ]
 }
 

@@ -1,0 +1,144 @@
+//! The operations on services. They take Docker's `ServiceSpec` as JSON.
+//!
+//! ```text
+//!  create, update ─► plan: translate, pull the image, try one task ─► ServiceCommand
+//!  controller, on the leader ─► tasks ─► the operations on containers
+//! ```
+//!
+//! Guarantees: an operation returns once the spec is committed, and never waits for tasks. Registry
+//! credentials are used for the pull only, and are never stored.
+
+mod controller;
+pub mod logs;
+pub mod lookup;
+mod plan;
+pub mod swarm;
+pub mod tasks;
+mod volumes;
+
+pub use plan::PlannedService;
+
+use crate::{Context, ErrorKind, OperationError, View};
+use berth_model::command::{CommandBody, Principal};
+use berth_model::image::registry::Credentials;
+use berth_model::service::{Service, ServiceCommand};
+use berth_model::{Command, FeatureLevel, Rejection, RequestId, ServiceId};
+use berth_scheduler::{Fleet, SubmitError};
+use serde_json::Value;
+
+/// The step of a request that removes a service; see [`Context::submit_step`].
+pub const REMOVE_STEP: &str = "remove service";
+const CREATE_STEP: &str = "create service";
+const UPDATE_STEP: &str = "update service";
+const ROLL_BACK_STEP: &str = "roll back service";
+
+/// Fails if the cell does not support services yet.
+pub fn check_supported(view: &View) -> Result<(), OperationError> {
+    let (needed, level) = (FeatureLevel::SERVICES, view.fleet.feature_level());
+    if level >= needed {
+        return Ok(());
+    }
+    Err(OperationError {
+        kind: ErrorKind::NotSupported,
+        message: "swarm mode and services need all schedulers to run this release; finish the \
+                  upgrade"
+            .to_owned(),
+        ..Rejection::LevelTooLow { needed, level }.into()
+    })
+}
+
+/// Creates a service, which turns on the endpoint's swarm mode. Returns the service's ID, with
+/// warnings for the client. A spec without a name gets a generated name.
+pub async fn create(
+    context: &Context,
+    view: &View,
+    spec: Value,
+    credentials: Credentials,
+) -> Result<(ServiceId, Vec<String>), OperationError> {
+    let PlannedService { id, spec, warnings, .. } =
+        plan::plan(context, view, None, spec, Some(credentials)).await?;
+    submit(context, view, CREATE_STEP, ServiceCommand::Create { id, spec }).await?;
+    Ok((id, warnings))
+}
+
+/// Replaces the spec of a service, unless `version` is set and stale. Returns warnings.
+pub async fn update(
+    context: &Context,
+    view: &View,
+    service: &Service,
+    version: Option<u64>,
+    spec: Value,
+    credentials: Credentials,
+) -> Result<Vec<String>, OperationError> {
+    // Apply checks the version too, but only after the pull.
+    if version.is_some_and(|version| version != service.version())
+        && !context.has_done(&view.fleet, UPDATE_STEP)
+    {
+        return Err(refusal(Rejection::ConditionFailed { modified: service.version() }.into()));
+    }
+    let PlannedService { id, spec, warnings, .. } =
+        plan::plan(context, view, Some(service), spec, Some(credentials)).await?;
+    submit(context, view, UPDATE_STEP, ServiceCommand::Update { id, version, spec }).await?;
+    Ok(warnings)
+}
+
+/// Returns a service to its previous spec, unless `version` is set and stale.
+pub async fn roll_back(
+    context: &Context,
+    view: &View,
+    id: ServiceId,
+    version: Option<u64>,
+) -> Result<(), OperationError> {
+    submit(context, view, ROLL_BACK_STEP, ServiceCommand::RollBack { id, version }).await
+}
+
+/// Removes a service, whose tasks then stop.
+pub async fn remove(context: &Context, view: &View, id: ServiceId) -> Result<(), OperationError> {
+    submit(context, view, REMOVE_STEP, ServiceCommand::Remove { id }).await
+}
+
+/// Checks a spec as [`create`] does, or as [`update`] does for the service `current`, and changes
+/// nothing. If the image would have to be pulled, the checks that need the image are left out.
+pub async fn dry_run(
+    context: &Context,
+    view: &View,
+    current: Option<&Service>,
+    spec: Value,
+) -> Result<PlannedService, OperationError> {
+    let planned = plan::plan(context, view, current, spec, None).await?;
+    if !planned.is_image_missing {
+        let (id, spec) = (planned.id, planned.spec.clone());
+        let command = match current {
+            Some(_) => ServiceCommand::Update { id, version: None, spec },
+            None => ServiceCommand::Create { id, spec },
+        };
+        let (request, body) =
+            (RequestId::from_bytes([0; 16]), CommandBody::Service(Box::new(command)));
+        let command = Command::new(Principal::Local, view.endpoint, request, body);
+        let (index, time) = (view.fleet.index() + 1, view.fleet.time());
+        let applied = Fleet::clone(&view.fleet).apply(index, time, command);
+        applied.map_err(|rejection| refusal(rejection.into()))?;
+    }
+    Ok(planned)
+}
+
+async fn submit(
+    context: &Context,
+    view: &View,
+    step: &str,
+    command: ServiceCommand,
+) -> Result<(), OperationError> {
+    let body = CommandBody::Service(Box::new(command));
+    context.submit_step(view.endpoint, step, None, body).await.map(drop).map_err(refusal)
+}
+
+fn refusal(error: SubmitError) -> OperationError {
+    if matches!(error, SubmitError::Rejected(Rejection::ConditionFailed { .. })) {
+        // Docker clients match on this text, and then repeat their update.
+        OperationError { message: "update out of sequence".to_owned(), ..error.into() }
+    } else if matches!(error, SubmitError::Rejected(Rejection::PortTaken { .. })) {
+        OperationError { kind: ErrorKind::Conflict, ..error.into() }
+    } else {
+        error.into()
+    }
+}

@@ -1,0 +1,165 @@
+//! Resolves a client's spec against the endpoint: its names, its image and its volumes.
+//!
+//! Guarantees: while the task template is unchanged, a service keeps its image, even if the tag has
+//! moved. A new template has passed the checks of a container create.
+
+use super::{check_supported, tasks, volumes};
+use crate::images::pull::{self, PullEvent};
+use crate::translate::container::request::CreateRequest;
+use crate::translate::image::reference::{self, Reference};
+use crate::translate::service::placeholders::{self, TaskNames};
+use crate::translate::service::request::ServiceRequest;
+use crate::translate::service::{Draft, EndpointObjects};
+use crate::translate::{fields, name};
+use crate::{Context, ErrorKind, OperationError, View, networks};
+use berth_model::image::registry::Credentials;
+use berth_model::rejection::NameKind;
+use berth_model::service::{NewTask, Service, ServiceSpec, Template};
+use berth_model::{ContainerId, ImageId, Rejection, ServiceId};
+use serde_json::Value;
+use std::sync::Arc;
+
+/// A spec that is resolved, but has not been committed.
+#[derive(Debug)]
+pub struct PlannedService {
+    pub id: ServiceId,
+    pub spec: ServiceSpec,
+    pub warnings: Vec<String>,
+    /// Whether a dry run found that the image must be pulled. The template is then incomplete.
+    pub is_image_missing: bool,
+}
+
+/// Plans a new service, or an update of `current`. Without `credentials`, nothing is pulled.
+pub(super) async fn plan(
+    context: &Context,
+    view: &View,
+    current: Option<&Service>,
+    spec: Value,
+    credentials: Option<Credentials>,
+) -> Result<PlannedService, OperationError> {
+    check_supported(view)?;
+    let id =
+        current.map_or_else(|| ServiceId::from_bytes(context.new_id("service id")), |it| it.id);
+    let mut draft = translate(view, id, current, spec)?;
+    volumes::limit_writers(view, id, &mut draft)?;
+    let old = current.map(|service| &service.spec.template);
+    if let Some(old) = old.filter(|old| draft.template_id(old.image) == old.id) {
+        draft.spec.template = Arc::clone(old);
+        return Ok(planned(id, draft, false));
+    }
+    // Find the errors that need no image before a pull, which may take long.
+    settings(&draft.spec.template, sample_task(id, &draft.spec.name, 1, 0))?.options()?;
+    let reference = draft.spec.template.image_reference.clone();
+    let image = match (find_image(view, &reference, old)?, credentials) {
+        (Some(image), _) => image,
+        (None, Some(credentials)) => pull_image(context, &reference, credentials).await?,
+        (None, None) => {
+            draft.warnings.push(format!("image {reference} will be pulled"));
+            return Ok(planned(id, draft, true));
+        }
+    };
+    // The view may be the planned state of a dry run, so replace it only to see a pulled image.
+    let is_known = view.fleet.image(view.endpoint, image).is_some_and(|it| !it.removed);
+    let view = if is_known { view.clone() } else { View { fleet: context.newest(), ..*view } };
+    let endpoint = view.fleet.endpoint(view.endpoint);
+    let template = draft.template(image, endpoint.map(|it| it.defaults.memory).unwrap_or_default());
+    let names = sample_task(id, &draft.spec.name, 1, 0);
+    let (task, _) = tasks::plan(context, &view, &template, names).await?;
+    draft.warnings.extend(task.warnings);
+    draft.spec.template = Arc::new(template);
+    Ok(planned(id, draft, false))
+}
+
+/// Returns the names of an imaginary task. Each `number` gives another task ID.
+pub(super) fn sample_task(service: ServiceId, name: &str, slot: u32, number: u8) -> TaskNames<'_> {
+    let task = NewTask { id: ContainerId::from_bytes([number; 32]), slot, attempt: 0 };
+    TaskNames { service, service_name: name, task }
+}
+
+/// Returns the settings of one task's container.
+pub(super) fn settings(
+    template: &Template,
+    names: TaskNames<'_>,
+) -> Result<CreateRequest, OperationError> {
+    let unreadable = |_| OperationError::internal("the service's template is not JSON");
+    let mut body: Value = serde_json::from_str(&template.request).map_err(unreadable)?;
+    placeholders::expand(&mut body, names)?;
+    Ok(CreateRequest::read(fields::check_container_create(body)?)?)
+}
+
+fn planned(id: ServiceId, draft: Draft, is_image_missing: bool) -> PlannedService {
+    PlannedService { id, spec: draft.spec, warnings: draft.warnings, is_image_missing }
+}
+
+fn translate(
+    view: &View,
+    id: ServiceId,
+    current: Option<&Service>,
+    spec: Value,
+) -> Result<Draft, OperationError> {
+    let mut request = ServiceRequest::read(spec)?;
+    if request.name.is_empty() {
+        // The name derives from the ID, so that a retry generates it again.
+        let random = u64::from_be_bytes(std::array::from_fn(|position| id.as_bytes()[position]));
+        request.name = current.map_or_else(|| name::generate(random, 1), |it| it.name().to_owned());
+    }
+    if view.fleet.service_named(view.endpoint, &request.name).is_some_and(|other| other.id != id) {
+        let (kind, name) = (NameKind::Service, request.name);
+        return Err(Rejection::NameTaken { kind, name, holder: None }.into());
+    }
+    let objects = EndpointObjects {
+        networks: view.networks(),
+        secrets: view.fleet.secrets_of(view.endpoint).collect(),
+        hosts: view.fleet.hosts_allowed(view.endpoint).collect(),
+    };
+    let draft = Draft::new(request, &objects);
+    let draft = draft.map_err(|invalid| OperationError::from(invalid).into_dependency())?;
+    if !draft.spec.ports.is_empty() {
+        networks::check_supported(view)?;
+    }
+    Ok(draft)
+}
+
+/// Returns `None` if the image must be pulled. A reference that the endpoint no longer has still
+/// means the image of the `old` template.
+fn find_image(
+    view: &View,
+    reference: &str,
+    old: Option<&Arc<Template>>,
+) -> Result<Option<ImageId>, OperationError> {
+    let error = match view.image(reference) {
+        Ok(image) => return Ok(Some(image.id)),
+        Err(error) => error,
+    };
+    if error.kind != ErrorKind::NotFound || matches!(reference::parse(reference)?, Reference::Id(_))
+    {
+        return Err(error.into_dependency());
+    }
+    Ok(old.filter(|old| old.image_reference == reference).map(|old| old.image))
+}
+
+async fn pull_image(
+    context: &Context,
+    reference: &str,
+    credentials: Credentials,
+) -> Result<ImageId, OperationError> {
+    let (mut pull, mut pulled) = (pull::open_one(context, reference, credentials).await?, None);
+    let error = loop {
+        match pull.next().await {
+            Ok(Some(PullEvent::Image { id, .. })) => pulled = Some(id),
+            Ok(Some(PullEvent::Tag(_) | PullEvent::Layer { .. })) => {}
+            Ok(None) => match pulled {
+                Some(id) => return Ok(id),
+                None => break OperationError::not_found("the registry returned no image"),
+            },
+            Err(error) => break error,
+        }
+    };
+    let advice = if pull.is_denied { "; a private image needs --with-registry-auth" } else { "" };
+    let is_of_registry = matches!(error.kind, ErrorKind::NotFound | ErrorKind::Internal);
+    Err(OperationError {
+        kind: if is_of_registry { ErrorKind::MissingDependency } else { error.kind },
+        message: format!("cannot pull image {reference}: {}{advice}", error.message),
+        cause: error.cause,
+    })
+}

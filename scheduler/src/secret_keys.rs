@@ -1,0 +1,236 @@
+//! The keys that encrypt secrets, and their file.
+//!
+//! The file has one key per line, as 64 hex digits. The first key encrypts, and all keys decrypt.
+//! Empty lines and lines that start with `#` are ignored. The file is read at each use, so a change
+//! needs no restart.
+//!
+//! The cipher is ChaCha20-Poly1305 (RFC 8439) with a random nonce. The associated data is the
+//! secret's ID and its endpoint, so a ciphertext is valid for no other secret.
+//!
+//! Guarantees: no error and no `Debug` output shows a key.
+
+use berth_model::secret::{Plaintext, Sealed};
+use berth_model::{EndpointId, SecretId};
+use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
+use sha2::{Digest as _, Sha256};
+use std::fs;
+use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+
+/// The name of the file, unless the configuration names another.
+pub const FILE_NAME: &str = "secret-keys";
+
+/// The location of a scheduler's keys. The default has no file, and so no key.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct KeyFile(Option<PathBuf>);
+
+/// At least one key.
+pub struct KeyRing(Vec<Key>);
+
+struct Key([u8; 32]);
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum KeyError {
+    #[error(
+        "the scheduler has no key for secrets; copy its key file from another scheduler, or run \
+         `berth secret-key new` if the cell has no key yet"
+    )]
+    NoKey,
+    #[error("the scheduler cannot read its key file: {0}")]
+    Unreadable(io::ErrorKind),
+    #[error("line {0} of the scheduler's key file is not a key of 64 hex digits")]
+    Malformed(usize),
+    #[error(
+        "the scheduler's key file lacks the key {}; give every scheduler the same keys",
+        hex::encode(.0)
+    )]
+    OtherKey([u8; 8]),
+    #[error("the encrypted data is damaged; remove the secret and create it again")]
+    Damaged,
+}
+
+impl KeyFile {
+    pub fn at(path: PathBuf) -> Self {
+        Self(Some(path))
+    }
+
+    /// Reads the keys. Blocks.
+    pub fn read(&self) -> Result<KeyRing, KeyError> {
+        let text = self.0.as_deref().map(read_text).transpose();
+        KeyRing::parse(
+            &text.map_err(|error| KeyError::Unreadable(error.kind()))?.unwrap_or_default(),
+        )
+    }
+
+    /// Creates the file with one key, unless it exists.
+    pub fn create_if_missing(&self) -> io::Result<()> {
+        match &self.0 {
+            Some(path) if !path.try_exists()? => prepend_key(path).map(drop),
+            Some(_) | None => Ok(()),
+        }
+    }
+}
+
+/// Puts a new key first in the file, which is created if missing, and returns the key's fingerprint.
+/// Replaces the file atomically, with mode 0600.
+pub fn prepend_key(path: &Path) -> io::Result<String> {
+    let key = Key(rand::random());
+    let fingerprint = hex::encode(key.fingerprint());
+    let text = format!("# key {fingerprint}\n{}\n{}", hex::encode(key.0), read_text(path)?);
+    let mut partial = path.as_os_str().to_owned();
+    partial.push(format!(".{fingerprint}"));
+    let mut file = fs::File::options().write(true).create_new(true).mode(0o600).open(&partial)?;
+    file.write_all(text.as_bytes())?;
+    file.sync_all()?;
+    fs::rename(&partial, path)?;
+    // A secret that reached the log must not outlive its key in a power failure.
+    let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
+    fs::File::open(directory.unwrap_or(Path::new(".")))?.sync_all()?;
+    Ok(fingerprint)
+}
+
+/// Returns an empty text for a missing file.
+fn read_text(path: &Path) -> io::Result<String> {
+    match fs::read_to_string(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
+        read => read,
+    }
+}
+
+impl KeyRing {
+    fn parse(text: &str) -> Result<Self, KeyError> {
+        let mut keys = Vec::new();
+        for (index, line) in text.lines().map(str::trim).enumerate() {
+            if !line.is_empty() && !line.starts_with('#') {
+                let mut key = [0_u8; 32];
+                hex::decode_to_slice(line, &mut key).map_err(|_| KeyError::Malformed(index + 1))?;
+                keys.push(Key(key));
+            }
+        }
+        if keys.is_empty() { Err(KeyError::NoKey) } else { Ok(Self(keys)) }
+    }
+
+    /// Returns the fingerprint of the key that encrypts.
+    pub fn current(&self) -> [u8; 8] {
+        self.0[0].fingerprint()
+    }
+
+    /// Returns the fingerprints of all keys in hex, in the order of the file.
+    pub fn fingerprints(&self) -> Vec<String> {
+        self.0.iter().map(|key| hex::encode(key.fingerprint())).collect()
+    }
+
+    pub fn seal(&self, id: SecretId, endpoint: EndpointId, data: &[u8]) -> Sealed {
+        let (nonce, mut ciphertext): ([u8; 12], Vec<u8>) = (rand::random(), data.to_vec());
+        let (unique, bound) = (Nonce::assume_unique_for_key(nonce), associated_data(id, endpoint));
+        let sealed = self.0[0].cipher().seal_in_place_append_tag(unique, bound, &mut ciphertext);
+        sealed.expect("a secret is far below the cipher's size limit");
+        Sealed { key: self.current(), nonce, ciphertext }
+    }
+
+    pub fn open(
+        &self,
+        id: SecretId,
+        endpoint: EndpointId,
+        sealed: &Sealed,
+    ) -> Result<Plaintext, KeyError> {
+        let key = self.0.iter().find(|key| key.fingerprint() == sealed.key);
+        let cipher = key.ok_or(KeyError::OtherKey(sealed.key))?.cipher();
+        let (nonce, mut buffer) =
+            (Nonce::assume_unique_for_key(sealed.nonce), sealed.ciphertext.clone());
+        let data = cipher.open_in_place(nonce, associated_data(id, endpoint), &mut buffer);
+        Ok(Plaintext::new(data.map_err(|_| KeyError::Damaged)?))
+    }
+}
+
+impl Key {
+    fn fingerprint(&self) -> [u8; 8] {
+        let digest = Sha256::new().chain_update("berth secret key").chain_update(self.0).finalize();
+        std::array::from_fn(|index| digest[index])
+    }
+
+    fn cipher(&self) -> LessSafeKey {
+        LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, &self.0).expect("a key has 32 bytes"))
+    }
+}
+
+fn associated_data(id: SecretId, endpoint: EndpointId) -> Aad<Vec<u8>> {
+    Aad::from([&id.as_bytes()[..], &endpoint.as_bytes()[..]].concat())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::MetadataExt as _;
+
+    const ID: SecretId = SecretId::from_bytes([1; 32]);
+    const OWNER: EndpointId = EndpointId::from_bytes([2; 16]);
+
+    fn keys(byte: &str) -> KeyRing {
+        KeyRing::parse(&byte.repeat(32)).unwrap()
+    }
+
+    #[test]
+    fn ciphertext_opens_only_unchanged_and_for_its_secret() {
+        let own = keys("aa");
+        let sealed = own.seal(ID, OWNER, b"hunter2");
+        assert_eq!(own.open(ID, OWNER, &sealed).unwrap().as_bytes(), b"hunter2");
+        assert_ne!(own.seal(ID, OWNER, b"hunter2").ciphertext, sealed.ciphertext);
+        assert_eq!(keys("bb").open(ID, OWNER, &sealed), Err(KeyError::OtherKey(own.current())));
+        let (mut flipped, mut empty) = (sealed.clone(), sealed.clone());
+        flipped.ciphertext[0] ^= 1;
+        empty.ciphertext.clear();
+        for (id, owner, sealed) in [
+            (SecretId::from_bytes([3; 32]), OWNER, &sealed),
+            (ID, EndpointId::SYSTEM, &sealed),
+            (ID, OWNER, &flipped),
+            (ID, OWNER, &empty),
+        ] {
+            assert_eq!(own.open(id, owner, sealed), Err(KeyError::Damaged));
+        }
+    }
+
+    #[test]
+    fn stored_ciphertext_stays_readable() {
+        let own = keys("aa");
+        assert_eq!(own.fingerprints(), ["60d59de129f5f78f"]);
+        let ciphertext = hex::decode("e286acefd6fc9e3e0e16e976b0d9ca20abf00f5ebd5a7a").unwrap();
+        let sealed = Sealed { key: own.current(), nonce: [9; 12], ciphertext };
+        assert_eq!(own.open(ID, OWNER, &sealed).unwrap().as_bytes(), b"hunter2");
+    }
+
+    #[test]
+    fn new_key_encrypts_and_old_key_still_decrypts() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join(FILE_NAME);
+        let file = KeyFile::at(path.clone());
+        assert_eq!(file.read().err(), Some(KeyError::NoKey));
+        file.create_if_missing().unwrap();
+        let sealed = file.read().unwrap().seal(ID, OWNER, b"old");
+        file.create_if_missing().unwrap();
+        let added = prepend_key(&path).unwrap();
+        let both = file.read().unwrap();
+        assert_eq!(both.fingerprints(), [added, hex::encode(sealed.key)]);
+        assert_eq!(both.open(ID, OWNER, &sealed).unwrap().as_bytes(), b"old");
+        assert_ne!(both.seal(ID, OWNER, b"new").key, sealed.key);
+        assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o600);
+    }
+
+    #[test]
+    fn malformed_line_is_named_by_its_number() {
+        assert_eq!(KeyRing::parse("# note\n\nabcd\n").err(), Some(KeyError::Malformed(3)));
+    }
+}
+
+#[cfg(test)]
+mod parsers {
+    use super::*;
+
+    #[test]
+    fn arbitrary_key_files_do_not_panic() {
+        berth_fuzz::Fuzz::new([format!("# key\n{}\n", "ab".repeat(32)).into_bytes()])
+            .with_words(&["\n", "#", "00"])
+            .run(|input| KeyRing::parse(&String::from_utf8_lossy(input)).map(|it| it.current()));
+    }
+}
