@@ -40,7 +40,14 @@ fn level_14_encodings_are_stable() {
         encode(&[NameKind::Service, NameKind::Secret]),
         encode(&MigrationBlocker::MinimumReady { service: text(), minimum: 1, replicas: 2 }),
     ];
-    expect![[r#""#]].assert_eq(&all.map(|bytes| hex(&bytes)).join("\n"));
+    expect![[r#"
+        5c0520c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c85d00200101010101010101010101010101010101010101010101010101010101010101016100010202020202020202010101010101010101010101140202020202020202020202020202020202020202
+        0a20c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c801020301010401050720c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8c8
+        25260130016127
+        2e0161
+        2f0d0161
+        0b0c
+        1701610102"#]].assert_eq(&all.map(|bytes| hex(&bytes)).join("\n"));
 }
 
 #[test]
