@@ -8,7 +8,7 @@ use super::tasks;
 use crate::access::Caller;
 use crate::controllers::is_leader;
 use crate::listener::stopped;
-use crate::{Context, ErrorKind, OperationError, Operations, View, clock};
+use crate::{Cause, Context, ErrorKind, OperationError, Operations, View, clock};
 use berth_model::command::Principal;
 use berth_model::service::{Service, ServiceStep};
 use berth_model::view::SYSTEM_ENDPOINT;
@@ -16,6 +16,7 @@ use berth_model::{ServiceId, Timestamp};
 use berth_scheduler::Fleet;
 use berth_scheduler_core::services::{ServicePlan, plan};
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use rand::seq::SliceRandom as _;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -124,8 +125,12 @@ impl Schedule {
             if self.busy.len() >= JOBS_MAX {
                 break;
             }
-            let plan = plan(fleet, id, time);
+            let mut plan = plan(fleet, id, time);
             let backoff = self.backoffs.get(&id).filter(|it| it.version == plan.version);
+            if backoff.is_some() {
+                // A round may hold a single task. A task that cannot start must not always be it.
+                plan.start.shuffle(&mut rand::rng());
+            }
             let paused_until = backoff.map(|it| it.until).filter(|until| *until > now);
             let wait =
                 |at: Timestamp| Duration::from_millis(at.0.saturating_sub(time.0)).min(SWEEP);
@@ -157,6 +162,16 @@ impl Schedule {
             None => {}
         }
     }
+}
+
+/// Whether the scheduler failed, which says nothing about the service. A lack of room and an
+/// unreachable host have the same kinds, but users must see them.
+fn is_of_scheduler(error: &OperationError) -> bool {
+    matches!(error.kind, ErrorKind::Unavailable | ErrorKind::TooMany)
+        && matches!(
+            error.cause.as_deref(),
+            Some(Cause::Submit(_) | Cause::Read(_) | Cause::Stopping)
+        )
 }
 
 /// The result of an attempt to create or start tasks.
@@ -229,9 +244,7 @@ impl Job {
         let is_stale =
             context.newest().service(self.id).is_none_or(|it| it.version() != plan.version);
         let problem = match &placed {
-            Err(error) if is_stale || error.kind == ErrorKind::Unavailable => {
-                service.problem.clone()
-            }
+            Err(error) if is_stale || is_of_scheduler(error) => service.problem.clone(),
             Err(error) => Some(error.message.clone()),
             Ok(()) => None,
         };

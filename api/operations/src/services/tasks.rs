@@ -26,6 +26,11 @@ use std::time::Duration;
 const ROUNDS: usize = 64;
 /// Maximum time for which a round waits for the planner.
 const ROUND_DEADLINE: Duration = Duration::from_secs(10);
+/// Maximum time to prepare the volumes, files and image of a task.
+const PREPARE_DEADLINE: Duration = Duration::from_secs(30 * 60);
+/// Time for which a preparation continues after its service has changed. A volume that is being
+/// committed must finish, or it could not be removed again.
+const PREPARE_GRACE: Duration = Duration::from_secs(10);
 
 /// Resolves a template into the container of one task, without changing anything. Also returns
 /// whether other tasks need a container of their own.
@@ -117,7 +122,7 @@ pub(crate) async fn add(
     }
     let ids: Vec<ContainerId> = tasks.iter().map(|task| task.id).collect();
     let added = async {
-        planned.create_dependencies(context, view).await?;
+        bounded(context, service, Box::pin(planned.create_dependencies(context, view))).await?;
         let (spec, extension) = (planned.new.spec.clone(), planned.extension.clone());
         let new = Box::new(NewTasks { template: template.id, spec, extension, tasks });
         let steps = vec![ServiceStep::Add(new)];
@@ -145,7 +150,8 @@ pub(crate) async fn start(
     let tasks = &tasks[..tasks.len().min(round.unwrap_or(usize::MAX))];
     for vm in tasks.iter().filter_map(|id| view.fleet.container(*id)) {
         if round.is_some() || !vm.spec.volumes.is_empty() {
-            run::prepare_start(context, Target { view, vm, name: &vm.name }, true).await?;
+            let prepared = run::prepare_start(context, Target { view, vm, name: &vm.name }, true);
+            bounded(context, service, Box::pin(prepared)).await?;
         }
     }
     let steps = tasks.iter().copied().map(ServiceStep::Start).collect();
@@ -154,6 +160,30 @@ pub(crate) async fn start(
         await_planner(context, index, tasks).await;
     }
     Ok(())
+}
+
+/// Runs the preparation of a task until its deadline, or until the service is updated or removed. A
+/// copy on a stalled host never fails, and the service gets no other job meanwhile.
+async fn bounded<T>(
+    context: &Context,
+    service: &Service,
+    preparation: impl Future<Output = Result<T, OperationError>>,
+) -> Result<T, OperationError> {
+    let (id, version) = (service.id, service.version());
+    let mut fleets = context.operations.scheduler.watch();
+    let given_up = async {
+        let changed = outcome::settled(&mut fleets, 0, |fleet| {
+            fleet.service(id).is_none_or(|it| it.version() != version).then_some(())
+        });
+        let _ = tokio::time::timeout(PREPARE_DEADLINE, changed).await;
+        tokio::time::sleep(PREPARE_GRACE).await;
+    };
+    tokio::select! {
+        result = preparation => result,
+        () = given_up => Err(OperationError::unavailable(
+            "timed out preparing a task's image and volumes; check the hosts and their datastores",
+        )),
+    }
 }
 
 /// Moves a task for which the planner found no host to a cluster with room, if there is one.
