@@ -354,7 +354,8 @@ fn join_token_pins_the_ca_and_works_once() {
         };
         let refused = client.join(&garbled).await.unwrap_err();
         assert_eq!(refused.problem().unwrap().code, "contradiction", "{refused}");
-        let joined = client.join(&request).await.unwrap();
+        let (joined, secret_keys) = client.join_with_keys(&request).await.unwrap();
+        assert_eq!(secret_keys, None);
         let identity: Identity = joined.identity.parse().unwrap();
         assert_eq!((identity.role, identity.cell.as_str()), (Role::Node, cell.authority.cell()));
 

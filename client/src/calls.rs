@@ -371,6 +371,22 @@ impl Client {
         self.post_once("/v1/join", request).await
     }
 
+    /// Like [`Self::join`]. Also returns the content of the file with the keys that encrypt
+    /// secrets, if the token is a scheduler's and the cell has a key.
+    pub async fn join_with_keys(
+        &self,
+        request: &JoinRequest,
+    ) -> Result<(JoinedView, Option<String>), ClientError> {
+        #[derive(serde::Deserialize)]
+        struct JoinResponse {
+            #[serde(flatten)]
+            joined: JoinedView,
+            secret_keys: Option<String>,
+        }
+        let response: JoinResponse = self.post_once("/v1/join", request).await?;
+        Ok((response.joined, response.secret_keys))
+    }
+
     /// Requests a certificate for a signing request's key, or renews the client certificate that
     /// this client presents.
     pub async fn issue_certificate(

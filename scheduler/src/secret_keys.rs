@@ -75,9 +75,18 @@ impl KeyFile {
 /// Puts a new key first in the file, which is created if missing, and returns the key's fingerprint.
 /// Replaces the file atomically, with mode 0600.
 pub fn prepend_key(path: &Path) -> io::Result<String> {
-    let key = Key(rand::random());
-    let fingerprint = hex::encode(key.fingerprint());
-    let text = format!("# key {fingerprint}\n{}\n{}", hex::encode(key.0), read_text(path)?);
+    prepend(path, &KeyRing(vec![Key(rand::random())]))
+}
+
+/// Like [`prepend_key`], with the keys that another scheduler has [exported](KeyRing::export).
+pub fn import(path: &Path, exported: &str) -> io::Result<()> {
+    prepend(path, &KeyRing::parse(exported).map_err(io::Error::other)?).map(drop)
+}
+
+/// Returns the fingerprint of the first key.
+fn prepend(path: &Path, keys: &KeyRing) -> io::Result<String> {
+    let fingerprint = hex::encode(keys.current());
+    let text = format!("{}{}", keys.export(), read_text(path)?);
     let mut partial = path.as_os_str().to_owned();
     partial.push(format!(".{fingerprint}"));
     let mut file = fs::File::options().write(true).create_new(true).mode(0o600).open(&partial)?;
@@ -109,6 +118,14 @@ impl KeyRing {
             }
         }
         if keys.is_empty() { Err(KeyError::NoKey) } else { Ok(Self(keys)) }
+    }
+
+    /// Returns the keys themselves, in the format of the file.
+    pub fn export(&self) -> String {
+        let lines = self.0.iter().map(|key| {
+            format!("# key {}\n{}\n", hex::encode(key.fingerprint()), hex::encode(key.0))
+        });
+        lines.collect::<Vec<String>>().concat()
     }
 
     /// Returns the fingerprint of the key that encrypts.
@@ -215,6 +232,17 @@ mod tests {
         assert_eq!(both.open(ID, OWNER, &sealed).unwrap().as_bytes(), b"old");
         assert_ne!(both.seal(ID, OWNER, b"new").key, sealed.key);
         assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o600);
+    }
+
+    #[test]
+    fn imported_keys_come_before_existing_keys() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join(FILE_NAME);
+        let own = prepend_key(&path).unwrap();
+        import(&path, &keys("aa").export()).unwrap();
+        assert!(import(&path, "abcd").is_err());
+        let both = KeyFile::at(path).read().unwrap();
+        assert_eq!(both.fingerprints(), [hex::encode(keys("aa").current()), own]);
     }
 
     #[test]

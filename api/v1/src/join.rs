@@ -4,7 +4,7 @@
 //! A certificate is for exactly one process, whose id comes from the token or is generated here. It
 //! is returned only after the use of the token is in the log. The private key never leaves the
 //! machine. An admin can also request a certificate for any subject, and a process can renew its
-//! own.
+//! own. A joining scheduler also gets the keys that encrypt secrets; a host never does.
 //!
 //! The CA key is not kept in memory. It is read for each request, so a rotation takes effect
 //! immediately.
@@ -26,6 +26,8 @@ use berth_model::{Access, Credential, EndpointId, Grant, HostId, Token};
 use berth_scheduler::Fleet;
 use berth_wire::pki::{Authority, PkiError};
 use berth_wire::tls::{Identity, Role};
+use schemars::JsonSchema;
+use serde::Serialize;
 use std::path::PathBuf;
 
 pub const OPERATIONS: &[Operation] = &[
@@ -66,7 +68,7 @@ pub const OPERATIONS: &[Operation] = &[
         answers: &[ResponseSpec {
             status: 200,
             summary: "The new identity and its certificate.",
-            content: &[Content::Json(schema_of::<JoinedView>)],
+            content: &[Content::Json(schema_of::<JoinResponse>)],
             etag: false,
         }],
         problems: &[
@@ -105,6 +107,17 @@ pub const OPERATIONS: &[Operation] = &[
     },
 ];
 
+/// The credentials and addresses that a machine needs to join the cell.
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "JoinedView")]
+struct JoinResponse {
+    #[serde(flatten)]
+    joined: JoinedView,
+    /// The content of the file with the keys that encrypt secrets. Only a scheduler gets it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    secret_keys: Option<String>,
+}
+
 async fn authority(call: Call) -> Result<HttpResponse, Problem> {
     let pem = call.api.tls.authorities_pem().to_owned();
     Ok(HttpResponse::Ok().content_type("text/plain; charset=utf-8").body(pem))
@@ -114,7 +127,7 @@ async fn join(call: Call) -> Result<HttpResponse, Problem> {
     let body: JoinRequest = call.body()?;
     let reading = reading(&call).await?;
     let (token, process) = join_token(&reading.fleet, &body.token)?;
-    let id = token.id;
+    let (id, is_scheduler) = (token.id, matches!(process, Joiner::Replica(_)));
     let directory = authority_directory(&call)?;
     let identity = identity(call.api.tls.identity().cell.clone(), process);
     // Put the IP address from which the joining machine connected into its certificate, because
@@ -143,7 +156,9 @@ async fn join(call: Call) -> Result<HttpResponse, Problem> {
     let spend = CommandBody::SpendToken { id };
     write.submit(&call.api, EndpointId::SYSTEM, "spend token", spend).await?;
     tracing::info!(token = %id, identity = view.identity, "a machine joined the cell");
-    Ok(HttpResponse::Ok().json(view))
+    let keys = if is_scheduler { call.api.scheduler.key_file().read().ok() } else { None };
+    let secret_keys = keys.map(|keys| keys.export());
+    Ok(HttpResponse::Ok().json(JoinResponse { joined: view, secret_keys }))
 }
 
 async fn issue(call: Call) -> Result<HttpResponse, Problem> {

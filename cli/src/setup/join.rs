@@ -15,6 +15,7 @@ use berth_cli_base::progress;
 use berth_client::view::{JoinRequest, JoinedView, MemberRole, ReplicaRequest};
 use berth_client::{Client, Security, WriteOptions};
 use berth_model::auth::token::JoinToken;
+use berth_scheduler::secret_keys;
 use berth_wire::pki;
 use berth_wire::tls::{self, Identity, Pin, Tls, TlsFiles, Trust};
 use std::path::{Path, PathBuf};
@@ -133,7 +134,7 @@ async fn set_up(arguments: &Arguments, at: &str, token: &JoinToken) -> Result<()
         false => plan.host(identity.id.parse()?, &cell(&plan, joined, &api)?)?,
     };
     plan.write(&configs)?;
-    let key_file = layout.etc().join(berth_scheduler::secret_keys::FILE_NAME);
+    let key_file = layout.etc().join(secret_keys::FILE_NAME);
     if is_scheduler && !key_file.exists() {
         progress::line(&format!(
             "copy {} from another scheduler, with mode 0600; without it, containers with secrets \
@@ -220,11 +221,17 @@ async fn request_certificate(
     pki::prepare(directory)?;
     let (signing_request, key) = pki::request()?;
     let request = JoinRequest { token: token.credential.reveal(), signing_request };
-    let joined = client.join(&request).await.context("this machine could not join the cell")?;
+    let (joined, keys) =
+        client.join_with_keys(&request).await.context("this machine could not join the cell")?;
     let identity: Identity = joined.identity.parse().context("invalid identity issued")?;
     let stem = format!("{}-{}", identity.role, identity.id);
     let files =
         pki::store_credentials(directory, &stem, &joined.authorities, &joined.certificate, &key)?;
+    // The token is spent, so a failure here must not end the join.
+    let key_file = directory.join(secret_keys::FILE_NAME);
+    if let Some(Err(error)) = keys.map(|keys| secret_keys::import(&key_file, &keys)) {
+        progress::line(&format!("cannot write {}: {error}", key_file.display()));
+    }
     Ok((identity, files, joined))
 }
 
