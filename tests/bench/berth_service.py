@@ -66,5 +66,6 @@ def start(setup: Setup) -> Iterator[Service]:
         # Simulated hosts load any archive as the image `bench`.
         with OPENER.open(f"{docker}/images/load", b"archive", 120) as response:
             response.read()
+        request(f"{docker}/swarm/init", {"ListenAddr": "127.0.0.1"})
         capacity = request(f"{api}/v1/hosts?limit=1")["items"][0]["capacity"]
         yield Service(docker, setup.workload, simulator, HostSize(capacity["cpu_millis"], capacity["memory_bytes"] >> 20))

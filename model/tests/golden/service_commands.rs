@@ -80,7 +80,9 @@ fn service_command_encodings_are_stable() {
         ServiceCommand::Remove { id },
         ServiceCommand::Advance { id, version: 1, steps: vec![ServiceStep::Complete] },
     ];
-    check(&commands, &expect![[r#"
+    check(
+        &commands,
+        &expect![[r#"
         EnableSwarm 000174
         DisableSwarm 01
         Create 02205050505050505050505050505050505050505050505050505050505050505050016e01017401740d010e0f01201010101010101010101010101010101010101010101010101010101010101010016901720120303030303030303030303030303030303030303030303030303030303030303001017401206060606060606060606060606060606060606060606060606060606060606060022f73020304010000000101020105010601070108090a0b0c0201100a0b0c020100010164
@@ -88,7 +90,8 @@ fn service_command_encodings_are_stable() {
         RollBack 042050505050505050505050505050505050505050505050505050505050505050500101
         Remove 05205050505050505050505050505050505050505050505050505050505050505050
         Advance 06205050505050505050505050505050505050505050505050505050505050505050010108
-    "#]]);
+    "#]],
+    );
     let new = NewTasks {
         template: 1,
         spec: ContainerSpec::clone(&order().spec),
@@ -107,7 +110,9 @@ fn service_command_encodings_are_stable() {
         ServiceStep::Complete,
         ServiceStep::Report(Some(text())),
     ];
-    check(&steps, &expect![[r#"
+    check(
+        &steps,
+        &expect![[r#"
         Add 00012010101010101010101010101010101010101010101010101010101010101010100762757379626f7800010273680000000168000001000f00fbf4010700000000000000000000000000000001010000000000090000020001027b7d000120c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c00203
         Start 0120c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0
         Stop 0220c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0
@@ -118,7 +123,8 @@ fn service_command_encodings_are_stable() {
         RollBack 070174
         Complete 08
         Report 09010174
-    "#]]);
+    "#]],
+    );
 }
 
 #[test]
@@ -126,22 +132,28 @@ fn secret_command_encodings_are_stable() {
     let sealed = || Sealed { key: [1; 8], nonce: [2; 12], ciphertext: vec![3] };
     let (id, labels) = (SECRET, || [(text(), text())].into());
     let content = Content::Config(vec![4]);
-    check(&[content.clone(), Content::Secret(sealed())], &expect![[r#"
+    check(
+        &[content.clone(), Content::Secret(sealed())],
+        &expect![[r#"
         Config 000104
         Secret 0101010101010101010202020202020202020202020103
-    "#]]);
+    "#]],
+    );
     let commands = [
         SecretCommand::Create { id, name: "n".to_owned(), labels: labels(), content },
         SecretCommand::Label { id, version: Some(5), labels: labels() },
         SecretCommand::Reseal { id, sealed: sealed() },
         SecretCommand::Remove { id },
     ];
-    check(&commands, &expect![[r#"
+    check(
+        &commands,
+        &expect![[r#"
         Create 00206060606060606060606060606060606060606060606060606060606060606060016e0101740174000104
         Label 0120606060606060606060606060606060606060606060606060606060606060606001050101740174
         Reseal 0220606060606060606060606060606060606060606060606060606060606060606001010101010101010202020202020202020202020103
         Remove 03206060606060606060606060606060606060606060606060606060606060606060
-    "#]]);
+    "#]],
+    );
 }
 
 #[test]

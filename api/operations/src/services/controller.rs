@@ -24,6 +24,9 @@ use tokio::time::Instant;
 
 /// Minimum time between two passes, so that one pass covers a burst of changes.
 const PACE: Duration = Duration::from_millis(10);
+/// After a long pass, the pause is this many times as long, so that large services leave the CPU to the
+/// scheduler.
+const IDLE_RATIO: u32 = 3;
 const SWEEP: Duration = Duration::from_secs(5);
 /// The pause after a failure to create or start tasks doubles between these bounds.
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
@@ -64,7 +67,8 @@ async fn run(operations: Arc<Operations>) {
     let (mut schedule, mut sweep) = (Schedule::default(), Instant::now());
     loop {
         let fleet = Arc::clone(&fleets.borrow_and_update());
-        let is_sweep = sweep <= Instant::now();
+        let began = Instant::now();
+        let is_sweep = sweep <= began;
         if is_sweep {
             sweep = Instant::now() + SWEEP;
         }
@@ -78,7 +82,7 @@ async fn run(operations: Arc<Operations>) {
             schedule = Schedule { busy: schedule.busy, ..Schedule::default() };
         }
         let next = schedule.next().map_or(sweep, |due| due.min(sweep));
-        tokio::time::sleep(PACE).await;
+        tokio::time::sleep(PACE.max(began.elapsed() * IDLE_RATIO)).await;
         tokio::select! {
             biased;
             () = stopped(operations.stop.clone()) => return,
@@ -111,7 +115,7 @@ impl Schedule {
         idle.map(|(_, due)| *due).min().filter(|_| self.busy.len() < JOBS_MAX)
     }
 
-    /// Plans the services that are due, and returns the jobs of those that have something to do.
+    /// Plans the services that are due, and returns a job for each plan that has work.
     fn take_due(
         &mut self,
         operations: &Arc<Operations>,

@@ -118,7 +118,7 @@ pub fn containers() -> Groups {
 pub fn networks() -> Groups {
     let fields = json!({
         "Driver": ["bridge"], "Internal": [true], "Attachable": [true], "EnableIPv4": [true],
-        "EnableIPv6": [true], "Labels": [{"app": "web"}],
+        "EnableIPv6": [true], "Labels": [{"app": "web"}], "Scope": ["local"],
         "Options": [{"com.docker.network.driver.mtu": "1300"}],
         "IPAM": [
             {"Config": [{"Subnet": "10.8.0.0/24", "IPRange": "10.8.0.0/24"}]},

@@ -2,7 +2,7 @@
 //!
 //! A host receives:
 //!
-//! - the networks of its container VMs, with their members
+//! - the networks of its container VMs, with their members, except host-local tasks elsewhere
 //! - the published ports that its cluster serves
 //! - the switches of its own cluster, and of all clusters that serve a port together with it
 //! - the switch at the other end of each of its migrations
@@ -22,7 +22,9 @@ mod tests;
 pub use concerned::hosts_concerned;
 pub use services::{SentServices, services_for};
 
-use crate::fleet::{Fleet, Members, PublishedPorts, ServingClusters, Switches, visit};
+use crate::fleet::{
+    Fleet, LocalMembers, Members, PublishedPorts, ServingClusters, Switches, visit,
+};
 use berth_model::network::{
     ADDRESS_RANGES_LABEL, AddressRangesUpdate, DirectoryUpdate, HostAddresses, Neighbour,
     PortTarget, VXLAN_LABEL,
@@ -50,6 +52,8 @@ pub struct SentDirectory {
     placed: (u64, Arc<BTreeSet<NetworkId>>),
     /// The networks that the host's container VMs are attached to.
     networks: BTreeMap<NetworkId, (Arc<Network>, Members)>,
+    /// The members on this host that other hosts do not learn about.
+    local: LocalMembers,
     /// The ports that all clusters serve, and the other ports of the host's cluster.
     ports: [OrdMap<HostPort, Arc<PublishedPorts>>; 2],
     peers: BTreeMap<ClusterId, Switches>,
@@ -131,6 +135,7 @@ impl SentDirectory {
             alone: fleet.cluster(host.cluster).is_some_and(|it| it.serves_ports_where_it_runs()),
             placed: (fleet.index(), placed),
             networks,
+            local: index.local.get(&host.id).cloned().unwrap_or_default(),
             ports: [None, Some(host.cluster)].map(served),
             peers: peers.collect(),
             partners: partners.collect(),
@@ -216,8 +221,13 @@ fn neighbours(
     for (network, old, new) in pairs(&before.networks, &now.networks) {
         let [old, new] = [old, new].map(|entry| entry.map_or(&none, |(_, members)| members));
         for (address, member) in changes(old, new) {
+            let member = member.or_else(|| now.local.get(&(network, address)));
             updates.push(((network, address), member.map(|member| Neighbour::clone(member))));
         }
+    }
+    for (key @ (network, address), member) in changes(&before.local, &now.local) {
+        let member = member.or_else(|| now.networks.get(&network)?.1.get(&address));
+        updates.push((key, member.map(|member| Neighbour::clone(member))));
     }
     updates
 }

@@ -65,7 +65,7 @@ pub use host_loads::{HostLoad, LoadChange};
 pub use indexes::{ClusterLoad, HostCounts};
 pub use keys::TRANSIENT;
 pub use network::NetworkLocations;
-pub(crate) use network::directory_index::{Members, Switches};
+pub(crate) use network::directory_index::{LocalMembers, Members, Switches};
 pub(crate) use network::ports::{PublishedPorts, ServingClusters};
 pub(crate) use projection::ProjectedHostLoad;
 pub use query::{Prefixed, ReservationsByHost};

@@ -11,11 +11,14 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 pub(crate) type Members = OrdMap<Ipv4Addr, Arc<Neighbour>>;
+pub(crate) type LocalMembers = OrdMap<(NetworkId, Ipv4Addr), Arc<Neighbour>>;
 pub(crate) type Switches = OrdMap<HostId, Arc<(SwitchAddress, Option<Arc<HostAddresses>>)>>;
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct DirectoryIndex {
     pub members: OrdMap<NetworkId, Members>,
+    /// The members that only their own host learns about. They are not in `members`.
+    pub local: OrdMap<HostId, LocalMembers>,
     /// The ports that each cluster serves. The key `None` has the ports that all clusters serve.
     pub served: OrdMap<Option<ClusterId>, ServedPorts>,
     pub switches: OrdMap<ClusterId, Switches>,

@@ -7,14 +7,25 @@
 //! Does not: notify hosts; `directory` does.
 
 use super::directory_index::remove_from;
-use crate::fleet::Fleet;
 use crate::fleet::indexes::Indexes;
+use crate::fleet::{ApplyContext, Fleet};
 use berth_model::network::Neighbour;
 use berth_model::{
-    ClusterId, ContainerVm, HostId, Network, NetworkId, Nic, SwitchAddress, VmState,
+    ClusterId, ContainerId, ContainerSpec, ContainerVm, HostId, Network, NetworkId, Nic,
+    SwitchAddress, VmState,
 };
 use std::net::Ipv4Addr;
 use std::sync::Arc;
+
+/// Label of a task whose service has no network of its own, with the ID of the default network. As in
+/// Swarm, only the task's own host reaches it there. Otherwise each host would receive the address of
+/// every replica.
+pub(in crate::fleet) const LOCAL_NETWORK_LABEL: &str = "berth.service.local-network";
+
+fn is_local(vm: &ContainerVm, nic: &Nic) -> bool {
+    let label = vm.task().and_then(|_| vm.spec.labels.get(LOCAL_NETWORK_LABEL));
+    label.is_some_and(|id| id.parse() == Ok(nic.network))
+}
 
 impl Indexes {
     fn add_neighbour(&mut self, network: NetworkId, address: Ipv4Addr, neighbour: Neighbour) {
@@ -53,7 +64,13 @@ impl Fleet {
             let is_unnamed = self.network(nic.network).is_some_and(has_no_dns_names);
             let names = if is_unnamed { Vec::new() } else { names(vm, nic) };
             let neighbour = Neighbour { container: vm.id, mac: nic.mac, names, at };
-            self.indexes.add_neighbour(nic.network, nic.address, neighbour);
+            match host_of(&vm.state).filter(|_| is_local(vm, nic)) {
+                Some(host) => {
+                    let local = self.indexes.directory.local.entry(host).or_default();
+                    local.insert((nic.network, nic.address), Arc::new(neighbour));
+                }
+                None => self.indexes.add_neighbour(nic.network, nic.address, neighbour),
+            }
         }
     }
 
@@ -69,10 +86,29 @@ impl Fleet {
         if vm.state.holds_volumes() {
             self.unpublish(vm.id, attachments);
         }
-        if host_of(&vm.state).is_some() {
+        if let Some(host) = host_of(&vm.state) {
             for nic in &attachments.nics {
-                self.indexes.remove_neighbour(nic.network, nic.address);
+                if is_local(vm, nic) {
+                    remove_from(
+                        &mut self.indexes.directory.local,
+                        &host,
+                        &(nic.network, nic.address),
+                    );
+                } else {
+                    self.indexes.remove_neighbour(nic.network, nic.address);
+                }
             }
+        }
+    }
+
+    /// Announces a host-local NIC to all hosts of its network. A live migration needs that, because
+    /// the gateways that carry the VM's connections must find its new host.
+    pub(in crate::fleet) fn announce_everywhere(&mut self, at: ApplyContext, id: ContainerId) {
+        let is_marked = |vm: &&ContainerVm| vm.spec.labels.contains_key(LOCAL_NETWORK_LABEL);
+        if let Some(vm) = self.container(id).filter(|vm| vm.task().is_some()).filter(is_marked) {
+            let mut spec = ContainerSpec::clone(&vm.spec);
+            spec.labels.remove(LOCAL_NETWORK_LABEL);
+            self.replace_spec(at, id, spec);
         }
     }
 
@@ -111,6 +147,7 @@ pub(in crate::fleet) fn has_same_entries(one: &ContainerVm, other: &ContainerVm)
     };
     Arc::ptr_eq(&one.spec, &other.spec)
         && one.name == other.name
+        && one.task().is_some() == other.task().is_some()
         && location(one) == location(other)
 }
 

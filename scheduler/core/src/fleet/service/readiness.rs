@@ -5,7 +5,7 @@
 //! ```
 //!
 //! Guarantees: no cold migration, preemption or rollout stops a ready task if that leaves too few
-//! ready replicas. Only a fence and a forced removal skip the drain.
+//! ready replicas. A signal, a pause, a fence and the removal of a task or its service skip the drain.
 
 use crate::fleet::{ApplyContext, Fleet};
 use berth_model::mobility::MigrationBlocker;

@@ -4,6 +4,7 @@
 //! task unless [`Fleet::may_retire`] allows it. A step that was planned for another version of the
 //! service is rejected, so a deposed leader can do no harm.
 
+use crate::fleet::network::neighbours::LOCAL_NETWORK_LABEL;
 use crate::fleet::{ApplyContext, Fleet};
 use berth_model::change::{Answer, Change};
 use berth_model::command::NewContainer;
@@ -12,7 +13,7 @@ use berth_model::service::{
     Service, ServiceStep, TASK_ID_LABEL, TASK_NAME_LABEL, TEMPLATE_LABEL, Task, TaskPhase,
 };
 use berth_model::{
-    ContainerId, ContainerVm, FeatureLevel, Health, Rejection, ServiceId, Setting, VmState,
+    ContainerId, ContainerVm, FeatureLevel, Health, Network, Rejection, ServiceId, Setting, VmState,
 };
 use berth_wire::planted::{self, Bug};
 use std::sync::Arc;
@@ -143,6 +144,11 @@ impl Fleet {
             (SLOT_LABEL, slot.to_string()),
         ];
         spec.labels.extend(labels.map(|(name, value)| (name.to_owned(), value)));
+        if let Some([nic]) = spec.network.attachments().map(|own| &own.nics[..])
+            && self.network(nic.network).is_some_and(Network::is_default)
+        {
+            spec.labels.insert(LOCAL_NETWORK_LABEL.to_owned(), nic.network.to_string());
+        }
         let mut extension = batch.extension.clone();
         extension
             .set(Setting::Task(Task { attempt, ..new_task(service.id, slot, batch.template) }));
@@ -154,7 +160,9 @@ impl Fleet {
 
     /// Takes a task out of its slot, and orders it to stop.
     pub(super) fn retire(&mut self, at: ApplyContext, id: ContainerId) {
-        let has_failed = self.container(id).is_some_and(ContainerVm::has_failed);
+        // An unhealthy task may still be running when a rollback retires it.
+        let has_failed = |vm: &ContainerVm| vm.has_failed() || vm.health == Some(Health::Unhealthy);
+        let has_failed = self.container(id).is_some_and(has_failed);
         let phase =
             if has_failed && !self.is_frozen(id) { TaskPhase::Failed } else { TaskPhase::Retired };
         // The stop comes first, because only the stop of an active task begins a drain. It fails

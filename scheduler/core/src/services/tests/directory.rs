@@ -3,7 +3,11 @@
 use super::*;
 use crate::assignment::assignment_for;
 use crate::directory::{SentDirectory, SentServices, directory_for, hosts_concerned, services_for};
+use berth_model::command::NewNetwork;
+use berth_model::mobility::{Cause, Manner, MigrationReason, Move};
+use berth_model::network::{DEFAULT_NETWORK, Directory};
 use berth_model::service::ServiceDirectory;
+use berth_model::service::ServiceNetwork;
 use berth_model::{ContainerId, EndpointPolicy, HostFacts, HostId, Want};
 use std::collections::BTreeMap;
 
@@ -137,4 +141,32 @@ fn updates_for_concerned_hosts_add_up_to_the_full_directory() {
         driver.apply(body).unwrap();
     }
     driver.run_with(30_000, &mut check);
+}
+
+#[test]
+fn task_on_the_default_network_is_local_to_its_host_until_it_migrates() {
+    let mut driver = Driver::new(2);
+    let bridge = NewNetwork { name: DEFAULT_NETWORK.to_owned(), ..new_network(2) };
+    driver.cell.create_network(bridge).unwrap();
+    let networks = vec![ServiceNetwork { network: network_id(2), aliases: Vec::new() }];
+    let mut driver = driver.deploy(service_spec(2, Template { networks, ..template(1, "") }));
+    let mut switches = [1, 2].map(|host| (host_id(host), None, Directory::default()));
+    let mut members = |fleet: &Fleet| {
+        switches.each_mut().map(|(host, sent, directory)| {
+            directory.update(directory_for(fleet, *host, sent).unwrap_or_default());
+            let mut full = Directory::default();
+            full.update(directory_for(fleet, *host, &mut None).unwrap());
+            assert_eq!(*directory, full);
+            directory.neighbours.len()
+        })
+    };
+    assert_eq!(members(&driver.cell.fleet), [1, 1]);
+    let task = driver.active().into_iter().find(|id| driver.host_of(*id) == host_id(1)).unwrap();
+    let moves = vec![Move { container: task, to: host_id(2), manner: Manner::Live }];
+    let reason = MigrationReason::new(Cause::Operator, "");
+    driver.apply(CommandBody::Migrate { moves, reason }).unwrap();
+    assert_eq!(members(&driver.cell.fleet), [1, 2]);
+    driver.apply(service_command(ServiceCommand::Remove { id: WEB })).unwrap();
+    driver.settle();
+    assert_eq!(members(&driver.cell.fleet), [0, 0]);
 }

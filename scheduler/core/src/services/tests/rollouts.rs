@@ -110,6 +110,7 @@ fn automatic_rollback_keeps_the_old_tasks_and_forgets_the_bad_spec() {
     let rollout = driver.service().rollout.as_ref().unwrap();
     assert_eq!(rollout.state, RolloutState::RollbackCompleted);
     assert!(rollout.reason.contains("health check failed"), "{}", rollout.reason);
+    assert_eq!(driver.tasks(TaskPhase::Failed).len(), 1, "the failed task keeps its log");
     assert_eq!((driver.active(), template_ids(&driver), driver.fewest_ready), (tasks, vec![1], 3));
 }
 

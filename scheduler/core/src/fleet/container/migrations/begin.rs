@@ -385,6 +385,9 @@ impl Fleet {
         if mode == Manner::Cold && !self.is_at_rest(&vm) {
             self.order_stop(at, vm.id, true);
         }
+        if mode == Manner::Live {
+            self.announce_everywhere(at, vm.id);
+        }
         self.migrations.put_open(vm.id, Some(Arc::new(migration)));
         self.mark_host(from, at.index);
         self.mark_host(to, at.index);
