@@ -434,6 +434,13 @@ export interface components {
             relaxation?: string | null;
             summary: string;
         };
+        FileReference: {
+            gid?: number | null;
+            mode?: string | null;
+            name: string;
+            path?: string | null;
+            uid?: number | null;
+        };
         Finding: "suspect" | "agent-down" | "partitioned" | "isolated" | "dead" | "unheard" | "datastore-lost";
         HaGuarantee: "exactly-one" | "at-least-one" | "off";
         HaMigration: "live" | "cold" | "never";
@@ -850,6 +857,22 @@ export interface components {
             timeout_seconds: number;
             use_failover_capacity: boolean;
         };
+        RolloutFailureAction: "pause" | "continue" | "rollback";
+        RolloutOrder: "stop-first" | "start-first";
+        RolloutPolicy: {
+            delay_ms?: number | null;
+            max_failure_permille?: number | null;
+            monitor_ms?: number | null;
+            on_failure?: components["schemas"]["RolloutFailureAction"] | null;
+            order?: components["schemas"]["RolloutOrder"] | null;
+            parallelism?: number | null;
+        };
+        RolloutView: {
+            completed_at_ms?: number | null;
+            reason?: string | null;
+            started_at_ms: number;
+            state: string;
+        };
         RuleKindView: {
             kind: "together";
             scope: string;
@@ -920,6 +943,74 @@ export interface components {
             received_bytes: number;
             sent_bytes: number;
         };
+        ServiceNetworkRequest: {
+            aliases?: string[];
+            network: string;
+        };
+        ServicePortRequest: {
+            host_port?: number | null;
+            port: number;
+            protocol?: components["schemas"]["PortProtocol"] | null;
+        };
+        ServiceSettings: {
+            command?: string[];
+            configs?: components["schemas"]["FileReference"][];
+            constraints?: string[];
+            cpu_millis?: number | null;
+            dns_round_robin?: boolean;
+            drain_ms?: number | null;
+            entrypoint?: string[];
+            environment?: string[];
+            health_check?: components["schemas"]["HealthCheckRequest"] | null;
+            image: string;
+            labels?: {
+                [key: string]: string;
+            };
+            max_per_host?: number | null;
+            memory_bytes?: number | null;
+            min_ready?: number | null;
+            mounts?: components["schemas"]["MountRequest"][];
+            networks?: components["schemas"]["ServiceNetworkRequest"][];
+            ports?: components["schemas"]["ServicePortRequest"][];
+            replicas?: number | null;
+            restart?: components["schemas"]["TaskRestartPolicy"] | null;
+            rollback?: components["schemas"]["RolloutPolicy"] | null;
+            secrets?: components["schemas"]["FileReference"][];
+            spread?: string[];
+            stop_timeout_seconds?: number | null;
+            task_labels?: {
+                [key: string]: string;
+            };
+            update?: components["schemas"]["RolloutPolicy"] | null;
+            user?: string | null;
+        };
+        ServiceView: {
+            cell: string;
+            converged: boolean;
+            created: components["schemas"]["OpaqueRevision"];
+            created_at_ms: number;
+            endpoint: string;
+            has_previous_spec: boolean;
+            id: string;
+            image: string;
+            labels: {
+                [key: string]: string;
+            };
+            min_ready: number;
+            modified: components["schemas"]["OpaqueRevision"];
+            name: string;
+            ports?: components["schemas"]["PublishedPortView"][];
+            problem?: string | null;
+            ready: number;
+            replicas: number;
+            rollout?: components["schemas"]["RolloutView"] | null;
+            spec?: components["schemas"]["ServiceSettings"] | null;
+            up_to_date: number;
+            updated_at_ms: number;
+            version: number;
+            virtual_ips?: components["schemas"]["VirtualIpView"][];
+            warnings?: string[];
+        };
         ShutdownPolicy: "conditional" | "freeze" | "failover" | "migrate";
         StateView: {
             phase: "pending";
@@ -947,6 +1038,35 @@ export interface components {
             phase: "removing";
         };
         Strategy: "pack" | "spread" | "balance";
+        TaskRestartCondition: "none" | "on-failure" | "any";
+        TaskRestartPolicy: {
+            condition?: components["schemas"]["TaskRestartCondition"] | null;
+            delay_ms?: number | null;
+            max_attempts?: number | null;
+            window_ms?: number | null;
+        };
+        TaskView: {
+            cell: string;
+            created: components["schemas"]["OpaqueRevision"];
+            created_at_ms: number;
+            draining: boolean;
+            endpoint: string;
+            host?: string | null;
+            id: string;
+            image: string;
+            labels: {
+                [key: string]: string;
+            };
+            modified: components["schemas"]["OpaqueRevision"];
+            name: string;
+            phase: string;
+            problem?: string | null;
+            ready: boolean;
+            service: string;
+            slot: number;
+            state: components["schemas"]["StateView"];
+            up_to_date: boolean;
+        };
         TermView: {
             label: string;
             op: "exists";
@@ -973,6 +1093,10 @@ export interface components {
             cpu_millis: number;
             disk_bytes: number;
             memory_bytes: number;
+        };
+        VirtualIpView: {
+            address: string;
+            network: string;
         };
         VolumeJobView: {
             error?: string | null;

@@ -67,7 +67,7 @@ fn snapshot_encoding_version_9_is_stable() {
     let (bytes, hash) = (cell.fleet.encode(), cell.fleet.state_hash());
     assert_eq!(bytes[2..4], [9, 0]);
     let digest: [u8; 32] = <sha2::Sha256 as sha2::Digest>::digest(&bytes).into();
-    expect![""].assert_eq(&format!("sha256 {}, state hash {hash:016x}", hex(&digest)));
+    expect!["sha256 1eb726f3718cc51a9d420d34437e2fdb17429e3646b5090de5a29d3e0cbbb69b, state hash 8f4e7cc6857a365d"].assert_eq(&format!("sha256 {}, state hash {hash:016x}", hex(&digest)));
     let decoded = Fleet::decode(&bytes).unwrap();
     assert!(decoded.services().eq(cell.fleet.services()));
     assert!(decoded.tasks_of(WEB).eq(cell.fleet.tasks_of(WEB)));
