@@ -20,9 +20,9 @@ pub const LABELS_MAX: u32 = 128;
 /// `VALUES_MAX` limits the number of values in one condition.
 pub const TERMS_MAX: u32 = 16;
 pub const VALUES_MAX: u32 = 64;
-/// Maximum length in characters of a label value in a selector or placement constraint, chosen so
-/// that the value fits in 255 bytes of UTF-8.
-pub const TERM_VALUE_MAX: u32 = 63;
+/// Maximum length in characters of a label value in a selector or placement constraint. The rules of a
+/// service select its ID, which has this length. The fleet also limits a value to 255 bytes.
+pub const TERM_VALUE_MAX: u32 = 64;
 /// Pattern for an image reference or ID.
 pub const IMAGE: &str = "^(sha256:[0-9a-f]{1,64}|[a-z0-9]+(([._]|__|-+)[a-z0-9]+)*(:[0-9]{1,5})?\
                          (/[a-z0-9]+(([._]|__|-+)[a-z0-9]+)*)*(:[A-Za-z0-9_][A-Za-z0-9._-]{0,127})?\

@@ -12,7 +12,7 @@ use crate::cargo::Workspace;
 use crate::process::{capture, command};
 use crate::seaweedfs;
 
-pub const SHARES: [&[Part]; 5] = [
+pub const SHARES: [&[Part]; 6] = [
     &[tests("storage", "", Tests::Listed(STORAGE))],
     &[tests("fleet", "", Tests::Listed(FLEET))],
     &[
@@ -21,6 +21,7 @@ pub const SHARES: [&[Part]; 5] = [
     ],
     &[DOC_TESTS, AGENT, tests("interfaces", "", Tests::Listed(INTERFACES))],
     &[tests("services", "", Tests::Listed(SERVICES))],
+    &[tests("engines", "", Tests::Listed(ENGINES))],
 ];
 
 const STORAGE: &[&str] = &[
@@ -55,7 +56,6 @@ const FLEET: &[&str] = &[
 ];
 
 const WORKLOADS: &[&str] = &[
-    "builds::",
     "compose::",
     "compose_data::data_directory",
     "crowds::",
@@ -68,19 +68,17 @@ const WORKLOADS: &[&str] = &[
     "soak::",
 ];
 
-pub const INTERFACES: &[&str] = &[
-    "berth-node::power_cut",
-    "berth-node::real_guest",
-    "placement_api::field_boundary",
-    "rolling_upgrade::",
-    seaweedfs::TEST,
-];
+pub const INTERFACES: &[&str] =
+    &["berth-node::power_cut", "berth-node::real_guest", "rolling_upgrade::", seaweedfs::TEST];
 
-const SERVICES: &[&str] = &["compose_data::project_in_a_pod", "services::"];
+const SERVICES: &[&str] = &["placement_api::field_boundary", "services::"];
+
+/// The tests that run a Docker Engine in a guest.
+const ENGINES: &[&str] = &["builds::", "compose_data::project_in_a_pod"];
 
 /// The tests of all shards, in the entry format of [`Tests::Listed`].
 pub fn listed() -> Vec<&'static str> {
-    [STORAGE, FLEET, WORKLOADS, INTERFACES, SERVICES].concat()
+    [STORAGE, FLEET, WORKLOADS, INTERFACES, SERVICES, ENGINES].concat()
 }
 
 /// Picks a test shard from the commit hash of `HEAD`, and returns its number, counted from 1.
@@ -100,8 +98,8 @@ mod tests {
 
     #[test]
     fn every_test_shard_is_selected_by_some_commit_hash() {
-        let shares = ["0000f", "0001f", "abcef", "0003f", "0004f", "fffff"].map(of_commit);
-        assert_eq!(shares, [1, 2, 3, 4, 5, 1].map(Some));
+        let shares = ["0000f", "0001f", "abcef", "0003f", "0004f", "0005f", "fffff"].map(of_commit);
+        assert_eq!(shares, [1, 2, 3, 4, 5, 6, 4].map(Some));
         assert_eq!(of_commit("HEAD"), None);
     }
 }

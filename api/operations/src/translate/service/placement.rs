@@ -5,6 +5,7 @@ use crate::translate::Invalid;
 use berth_model::endpoint_policy::CLUSTER_LABEL;
 use berth_model::placement::rule::{HostSelector, Term};
 use berth_model::service::{Constraint, TaskPlacement};
+use berth_model::view::bounds::TERM_VALUE_MAX;
 use berth_model::{Host, HostId, Scope, Selector};
 use std::collections::BTreeSet;
 
@@ -72,6 +73,9 @@ fn constraint(
     let (key, operator, value) = split(text)
         .filter(|(_, _, value)| !value.is_empty())
         .ok_or_else(|| refusal("write it as KEY==VALUE or KEY!=VALUE"))?;
+    if value.chars().count() > TERM_VALUE_MAX as usize {
+        return Err(refusal(&format!("its value must have at most {TERM_VALUE_MAX} characters")));
+    }
     let not = operator == "!=";
     let of_platform = |is_equal: bool| match is_equal == not {
         true => Err(refusal("every host runs linux/amd64; leave it out")),
