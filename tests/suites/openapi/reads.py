@@ -43,7 +43,8 @@ def populate(http: httpx.Client, docker: str, busybox: Path) -> dict[str, Any]:
     send("PUT", "endpoints/default/volume-schedules/sample", {"every_minutes": 1440, "keep": 7, "select": SELECT})
     for kind in ["secrets", "configs"]:
         send("POST", kind, {"name": "sample", "endpoint": "default", "data_base64": "aGVsbG8="})
-    send("POST", "services", {"name": "sample", "endpoint": "default", "image": "busybox", "command": ["sleep", "600"]} | demand)
+    service = {"name": "sample", "endpoint": "default", "image": "busybox", "command": ["sleep", "600"]}
+    send("POST", "services", service | demand)
     return dict.fromkeys(["container", "volume", "network", "rule", "name", "service", "secret", "config"], "sample") | {
         "cluster": "default", "endpoint": "default", "label": "default", "host": vm["host"], "datastore": vm["datastore"],
         "store": "default", "image": "busybox", "incident": "1", "migration": "1", "path": "/etc",
