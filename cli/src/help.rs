@@ -22,9 +22,9 @@ pub const GROUPS: &[(&str, &[&str])] = &[
     ("Hosts and clusters", &["host", "maintenance", "cluster", "balance", "ha"]),
     ("Replicas and secrets", &["service", "secret"]),
     ("Declarative settings", &["apply", "export"]),
-    ("Storage and networks", &["datastore", "volume", "volume-store", "network"]),
+    ("Storage and networks", &["datastore", "volume", "volume-store", "replaced-disk", "network"]),
     ("Access", &["endpoint", "token", "ca", "secret-key", "audit"]),
-    ("Schedulers and backups", &["replica", "backup", "restore", "recover"]),
+    ("Schedulers and backups", &["replica", "backup", "restore", "recover", "hold"]),
     ("Services", &["scheduler", "node", "keeper", "switch", "config"]),
     ("Other", &["bench", "simulate", "completions", "version"]),
 ];

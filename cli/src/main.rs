@@ -114,6 +114,16 @@ enum Verb {
     Backup(verbs::cell::backup::BackupArguments),
     Restore(verbs::cell::restore::RestoreArguments),
     Recover(verbs::cell::restore::RecoverArguments),
+    /// Decide about objects that a restored cell leaves alone.
+    Hold {
+        #[command(subcommand)]
+        verb: verbs::cell::hold::Verb,
+    },
+    /// List and bring back the disks that failovers and restores replaced.
+    ReplacedDisk {
+        #[command(subcommand)]
+        verb: verbs::volume::replaced::Verb,
+    },
     Maintenance(verbs::cluster::operate::MaintenanceArguments),
     /// Drain, shut down, fence and delete hosts.
     Host {
@@ -390,6 +400,10 @@ fn run(arguments: Arguments) -> Result<()> {
         Verb::Recover(arguments) => {
             start_logging("warn")?;
             verbs::cell::restore::recover(arguments)
+        }
+        Verb::Hold { verb: hold } => verb(start_logging("warn"), verbs::cell::hold::run(hold)),
+        Verb::ReplacedDisk { verb: disk } => {
+            verb(start_logging("warn"), verbs::volume::replaced::run(disk))
         }
         Verb::Maintenance(arguments) => {
             verb(start_logging("warn"), verbs::cluster::operate::maintenance(arguments))

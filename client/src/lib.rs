@@ -33,6 +33,7 @@ mod monitoring;
 mod networks;
 mod options;
 mod placing;
+mod recovery;
 mod replicas;
 mod response;
 mod services;

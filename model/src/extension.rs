@@ -6,10 +6,14 @@
 use crate::cell_balancing::CellBalancing;
 use crate::container::disk_limits::DiskLimits;
 use crate::feature_level::FeatureLevel;
-use crate::ids::{ClusterId, ContainerId, EndpointId, NetworkId, RuleId, ServiceId};
+use crate::ids::{
+    ClusterId, ContainerId, DatastoreId, EndpointId, HostId, NetworkId, RuleId, ServiceId, VolumeId,
+};
+use crate::recovery::Hold;
+use crate::replaced_disk::DeltaHistory;
 use crate::rolling::RollingMaintenance;
 use crate::service::Task;
-use crate::units::{Bytes, MilliCpus};
+use crate::units::{Bytes, MilliCpus, Timestamp};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -27,6 +31,10 @@ pub enum Record {
     /// A volume schedule, by endpoint and name.
     VolumeSchedule(EndpointId, String),
     Service(ServiceId),
+    Cell,
+    Host(HostId),
+    Datastore(DatastoreId),
+    Volume(VolumeId),
 }
 
 /// Defines [`Setting`] and [`SettingKind`] from rows of the form `Variant: LEVEL for [records];`.
@@ -91,6 +99,14 @@ settings! {
     CellBalancing(CellBalancing): HOST_GROUPS for [Record::Cluster(_)];
     /// The container VM is a task of a service. Only the steps of that service change it.
     Task(Task): SERVICES for [Record::ContainerVm(_)];
+    /// An operator created this incarnation, from the cell's state at this time.
+    RecoveredFrom(Timestamp): SAFEGUARDS for [Record::Cell];
+    /// The datastore has been scanned since the last restore.
+    Scanned: SAFEGUARDS for [Record::Datastore(_)];
+    /// Only the backup says that the container VM should run.
+    Unconfirmed: SAFEGUARDS for [Record::ContainerVm(_)];
+    Held(Hold): SAFEGUARDS for [_];
+    DeltaHistory(Arc<DeltaHistory>): SAFEGUARDS for [Record::ContainerVm(_)];
 }
 
 impl Setting {
@@ -179,6 +195,26 @@ impl Extension {
 
     pub fn disk_limits(&self) -> DiskLimits {
         value!(self, DiskLimits).copied().unwrap_or_default()
+    }
+
+    pub fn recovered_from(&self) -> Option<Timestamp> {
+        value!(self, RecoveredFrom).copied()
+    }
+
+    pub fn scanned(&self) -> bool {
+        self.get(SettingKind::Scanned).is_some()
+    }
+
+    pub fn unconfirmed(&self) -> bool {
+        self.get(SettingKind::Unconfirmed).is_some()
+    }
+
+    pub fn hold(&self) -> Option<&Hold> {
+        value!(self, Held)
+    }
+
+    pub fn delta_history(&self) -> Option<&DeltaHistory> {
+        value!(self, DeltaHistory).map(AsRef::as_ref)
     }
 
     pub fn task(&self) -> Option<&Task> {

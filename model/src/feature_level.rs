@@ -106,9 +106,12 @@ impl FeatureLevel {
     pub const FILE_DISKS: FeatureLevel = FeatureLevel(13);
     /// Adds services, secrets and configs. Raft snapshots use format version 9.
     pub const SERVICES: FeatureLevel = FeatureLevel(14);
+    /// From this level, replaced disks are kept, a restored cell scans its datastores and puts
+    /// [holds](crate::recovery::Hold) on what changed after the backup, and a volume remembers its create request.
+    pub const SAFEGUARDS: FeatureLevel = FeatureLevel(15);
     /// The highest level that this build supports. It rises with each change that adds or alters a
     /// command, so a release may raise it by more than one.
-    pub const NEWEST: FeatureLevel = FeatureLevel(14);
+    pub const NEWEST: FeatureLevel = FeatureLevel(15);
 }
 
 impl Default for FeatureLevel {

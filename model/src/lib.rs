@@ -36,7 +36,9 @@ pub mod network;
 pub mod notation;
 pub mod placement;
 pub mod pod;
+pub mod recovery;
 pub mod rejection;
+pub mod replaced_disk;
 pub mod report;
 pub mod revision;
 pub mod rolling;
@@ -49,6 +51,7 @@ pub mod system_vm;
 pub mod units;
 pub mod view;
 pub mod volume;
+pub mod volume_creation;
 
 pub use assignment::{Assignment, AssignmentUpdate, RunOrder, VmOrder, Want};
 pub use auth::token::{Access, Credential, Grant, Token};

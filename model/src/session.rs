@@ -101,6 +101,32 @@ pub enum FromScheduler {
     Secrets(Box<SecretsUpdate>),
 }
 
+/// A scheduler's incarnation, and how it began. It is among the features of the scheduler's Hello,
+/// so that a node can refuse the scheduler before it registers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Lineage {
+    pub incarnation: Incarnation,
+    /// Whether an operator's `berth restore` or `berth recover` began the incarnation.
+    pub is_recovered: bool,
+}
+
+impl Lineage {
+    pub fn to_feature(self) -> String {
+        let origin = if self.is_recovered { "recovered" } else { "created" };
+        format!("{origin}={}", self.incarnation.0)
+    }
+
+    /// Returns `None` for a scheduler of an earlier release, or before its cell exists.
+    pub fn from_features(features: &[String]) -> Option<Lineage> {
+        features.iter().find_map(|feature| {
+            let (origin, number) = feature.split_once('=')?;
+            let (incarnation, is_recovered) =
+                (Incarnation(number.parse().ok()?), origin == "recovered");
+            (is_recovered || origin == "created").then_some(Lineage { incarnation, is_recovered })
+        })
+    }
+}
+
 /// The addresses of a cell's schedulers and its certificate revocations, as of one log index.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Schedulers {

@@ -108,6 +108,7 @@ impl Volume {
                 | VolumeWork::BackUp { .. }
                 | VolumeWork::Revert { .. }
                 | VolumeWork::Restore { .. }
+                | VolumeWork::BringBack { .. }
                 | VolumeWork::Verify { .. }
                 | VolumeWork::Move { .. }
                 | VolumeWork::Clear { .. }
@@ -220,6 +221,10 @@ pub enum VolumeWork {
         store: String,
         backup: String,
     },
+    /// Exchanges the disk for the [replaced disk](crate::replaced_disk) of this time.
+    BringBack {
+        replaced_at: Timestamp,
+    },
 }
 
 impl VolumeWork {
@@ -230,7 +235,7 @@ impl VolumeWork {
             VolumeWork::DropSnapshot { .. } => "removal of a snapshot",
             VolumeWork::BackUp { .. } => "backup",
             VolumeWork::Revert { .. } => "revert",
-            VolumeWork::Restore { .. } => "restore",
+            VolumeWork::Restore { .. } | VolumeWork::BringBack { .. } => "restore",
             VolumeWork::Verify { .. } => "verification",
             VolumeWork::Move { .. } => "move",
             VolumeWork::Clear { .. } => "clean-up",
@@ -249,6 +254,7 @@ impl VolumeWork {
             | VolumeWork::BackUp { .. }
             | VolumeWork::Revert { .. }
             | VolumeWork::Restore { .. }
+            | VolumeWork::BringBack { .. }
             | VolumeWork::Verify { .. }
             | VolumeWork::DropBackup { .. } => None,
         }

@@ -26,6 +26,7 @@ use berth_model::network::{
     ADDRESS_RANGES_LABEL, ADDRESSES_LABEL, NETWORKS_LABEL, OWN_PORTS_LABEL, SWITCH_LABEL,
     VXLAN_LABEL,
 };
+use berth_model::recovery::KEEPS_DISKS_LABEL;
 use berth_model::secret::SECRET_FILES_LABEL;
 use berth_model::service::SERVICES_LABEL;
 use berth_model::shared_volume::SHARED_VOLUMES_LABEL;
@@ -148,6 +149,7 @@ impl FactsCollector {
         labels.insert(WATCHERS_LABEL.to_owned(), KNOWN.to_owned());
         labels.insert(FILE_DISKS_LABEL.to_owned(), KNOWN.to_owned());
         labels.insert(SECRET_FILES_LABEL.to_owned(), KNOWN.to_owned());
+        labels.insert(KEEPS_DISKS_LABEL.to_owned(), KNOWN.to_owned());
         labels.insert(COPIES_DISKS_LABEL.to_owned(), KNOWN.to_owned());
         labels.insert(METRICS_LABEL.to_owned(), self.static_facts.metrics_address.to_string());
         if let Some(GuestCpu { level, vendor }) = self.static_facts.cpu.clone() {

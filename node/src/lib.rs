@@ -20,6 +20,7 @@ pub mod metrics_server;
 pub mod networks;
 pub mod options;
 pub mod output;
+mod replaced_disks;
 mod run;
 pub mod session;
 pub mod streams;

@@ -4,7 +4,8 @@
 usage: record_state.py BERTH ARCHIVE
 
 BERTH_ASSETS names the release's guest kernel and initramfs. Needs QEMU, docker and GNU tar.
-The archive holds no keys, certificates or configuration: `berth up` generates them.
+The archive holds no certificates or configuration: `berth up` generates them. Its only key is that
+of the recorded secret.
 """
 
 import http.client
@@ -23,6 +24,7 @@ PORT_BASE = 29000
 LINE = b"written by the guest\n"
 EXIT_CODE = 7
 ARCHIVED_PATHS = ["identity.json", "scheduler-1", "hosts", "datastores", "backups", "cell.backup"]
+SECRET_KEYS = "certificates/secret-keys"
 SWITCH_KEY = "hosts/*/switch/switch.key"
 # Pushed files are stored under their absolute paths.
 FILES = Path("/tmp/berth-recorded")
@@ -139,12 +141,37 @@ def write_files(berth: str) -> None:
     )
 
 
+def write_service(berth: str) -> None:
+    """Creates a service without replicas, with a secret, a config, a volume and a previous spec."""
+    run("docker", "swarm init")
+    run("docker", "secret create password -", stdin=b"recorded secret\n")
+    run("docker", "config create settings -", stdin=b"recorded config\n")
+    run("docker", "volume create -o Capacity=16MB tables")
+    run(
+        "docker",
+        "service create --detach --no-resolve-image --name db --replicas 0 --limit-memory 64m"
+        " --restart-condition none -e VERSION=1 --secret password --config settings"
+        " --mount src=tables,dst=/data append:1 /data/file",
+    )
+    run("docker", "service update --detach --no-resolve-image --env-add VERSION=2 db")
+    run(berth, "get service db")
+
+
+def write_file_disk(berth: str) -> None:
+    """Writes to an empty directory, which gives it a file disk."""
+    (FILES / "disk").mkdir()
+    run(berth, f"files push {FILES}/disk")
+    run("docker", f"run --rm --pull never -m 64m -v {FILES}/disk:/disk append:1 /disk/file", EXIT_CODE)
+
+
 def write_state(berth: str, state: Path) -> None:
     # These changes end up in the Raft snapshot.
     run(berth, "endpoint set default --cluster default")
     import_image()
     write_tenant(berth)
     write_files(berth)
+    write_file_disk(berth)
+    write_service(berth)
     run("docker", "volume create -o Capacity=16MB --label kept=yes data")
     run("docker", "volume create -o Capacity=16MB history")
     run("docker", "network create --subnet 10.77.0.0/24 front")
@@ -175,7 +202,7 @@ def write_state(berth: str, state: Path) -> None:
 def pack(state: Path, archive: Path) -> None:
     options = "--sparse --sort=name --owner=0 --group=0 --numeric-owner --gzip"
     command = ["tar", *options.split(), f"--exclude={SWITCH_KEY}", "-C", str(state)]
-    subprocess.run([*command, "-cf", str(archive), *ARCHIVED_PATHS], check=True)
+    subprocess.run([*command, "-cf", str(archive), *ARCHIVED_PATHS, SECRET_KEYS], check=True)
     with tarfile.open(archive) as packed:
         for entry in packed:
             file = packed.extractfile(entry) if entry.isfile() else None

@@ -173,6 +173,28 @@ impl Cell {
         }
     }
 
+    /// Replaces the state of the cell's only scheduler with a backup, and waits for the roll call. Calls
+    /// `meanwhile` while no scheduler runs.
+    pub fn restore<T>(&mut self, backup: &str, meanwhile: impl FnOnce(&Cell) -> T) -> T {
+        self.kill_up();
+        self.kill_scheduler(1);
+        let result = meanwhile(self);
+        let (data, raft) =
+            (self.state.path().join("scheduler-1"), format!("127.0.0.1:{}", self.port_base + 21));
+        std::fs::remove_dir_all(&data).expect("the replica's files");
+        crate::command_line::ok(
+            self,
+            1,
+            &["restore", backup, "--data", &data.to_string_lossy(), "--address", &raft],
+        );
+        self.start();
+        wait::until(Duration::from_secs(60), "the roll call ends", || {
+            let view = crate::command_line::json(self, 1, &["get", "cell"]);
+            if view["roll_call"].is_null() { Ok(()) } else { Err(view.to_string()) }
+        });
+        result
+    }
+
     /// The parsed `cell.json`, which lists the cell's processes, hosts and datastores.
     pub fn description(&self) -> Value {
         let path = self.state.path().join("cell.json");

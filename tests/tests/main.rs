@@ -4,6 +4,7 @@
 //! another 160 MB.
 
 mod access;
+mod accidents;
 mod availability;
 mod bench;
 mod builds;

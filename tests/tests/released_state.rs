@@ -1,6 +1,7 @@
 //! Tests that the current binary opens the state that each release wrote: Raft log and snapshot,
 //! cell backup, image, stopped container, and volumes with their snapshot and backup. Releases
-//! after the first add a tenant, two clusters, a shared volume and pushed files.
+//! after the first add a tenant, two clusters, a shared volume and pushed files. From 85e4e92, they
+//! also have a service, a secret, a config and a file disk.
 //!
 //! `tests/releases/record_state.py` created the archives and documents their contents.
 
@@ -54,6 +55,9 @@ fn cell_starts_from_state_of_each_release() {
         });
         let mut failed = CLAIMS.to_vec();
         failed.extend(LATER_CLAIMS.iter().filter(|_| !release.ends_with(FIRST_RELEASE)));
+        if ![FIRST_RELEASE, "fdc6c2a"].iter().any(|it| release.ends_with(it)) {
+            failed.push(("service, secret and file disk", check_service_and_file_disk));
+        }
         failed.retain(|(_, claim)| catch_unwind(AssertUnwindSafe(|| claim(&cell))).is_err());
         let failed: Vec<&str> = failed.iter().map(|(name, _)| *name).collect();
         assert!(failed.is_empty(), "{}: {failed:?}", release.display());
@@ -191,6 +195,32 @@ fn check_shared_and_pushed_files(cell: &Cell) {
          cat /conf/pushed /live/pushed /live/written /shared/file",
     );
     assert_eq!(found, format!("second push\nfirst push\n{}", LINE.repeat(4).trim_end()));
+}
+
+/// Requires the busybox image, which `check_volumes` loads.
+fn check_service_and_file_disk(cell: &Cell) {
+    let service = inspect(cell, "service", "db");
+    let versions =
+        ["Spec", "PreviousSpec"].map(|it| &service[it]["TaskTemplate"]["ContainerSpec"]["Env"][0]);
+    assert_eq!(versions, ["VERSION=2", "VERSION=1"]);
+    docker(cell, "service update -d --no-resolve-image --image busybox --args top --replicas 1 db");
+    let task = wait::until(Duration::from_secs(90), "the service has a task", || {
+        Some(docker(cell, "ps -q -f name=db -f status=running"))
+            .filter(|it| !it.is_empty())
+            .ok_or_else(|| docker(cell, "service ps --no-trunc db"))
+    });
+    assert_eq!(
+        docker(cell, &format!("exec {task} cat /run/secrets/password /settings")),
+        "recorded secret\nrecorded config"
+    );
+    assert!(docker(cell, "volume ls -q").contains("berth-files-"));
+    assert_eq!(
+        docker(
+            cell,
+            &format!("run --rm --pull never -m 64m -v {FILES}/disk:/disk busybox cat /disk/file")
+        ),
+        LINE.trim_end()
+    );
 }
 
 fn assert_ran(outcome: Outcome) {

@@ -163,6 +163,78 @@ fn init_and_join_create_cell_that_docker_reaches_over_tls() {
 }
 
 #[test]
+fn reinstalled_machine_creates_no_second_cell_and_hosts_follow_only_an_operator() {
+    let [first, host] = [31_400, 31_500].map(Machine::new);
+    let printed = first.set_up(&["init", "--no-host"], &[]).expect_success("init");
+    host.set_up(&join_commands(&printed)[0], &HOST).expect_success("a host joins");
+    let await_text = |what: &str, read: &dyn Fn() -> String| {
+        wait::until(TIMEOUT, what, || {
+            Some(read()).filter(|it| !it.contains(what)).map_or(Ok(()), Err)
+        });
+    };
+    let hosts = || first.berth(&["get", "hosts"]).stdout;
+    let node_log = || fs::read_to_string(host.path("berth-node.service.log")).unwrap_or_default();
+    let restart_node = || {
+        host.stop("node");
+        let start = ["enable", "", "", "berth-node.service"];
+        host.run(text(&host.path("systemctl")), &start).expect_success("the node starts");
+    };
+    let followed = || {
+        format!(
+            "{:?}",
+            fs::read(host.path("var/lib/berth/node/obeyed")).map(|it| it[25..30].to_vec())
+        )
+    };
+    await_text("Ok", &followed);
+    let original = followed();
+    let [data, saved, config] =
+        ["var/lib/berth/scheduler", "saved", "etc/berth/scheduler.toml"].map(|it| first.path(it));
+
+    // The configuration is restored, as an earlier release wrote it, and then only the CA.
+    first.stop("scheduler");
+    fs::rename(&data, &saved).expect("the replica's files");
+    fs::remove_file(first.path("etc/berth/scheduler-1.started")).expect("the record of the start");
+    refused(&first.berth(&["scheduler", "--config", text(&config)]), "rejoin");
+    refused(&first.local(&["init"]), "second cell");
+    fs::remove_file(&config).expect("the configuration");
+    refused(&first.set_up(&["init", "--no-host"], &[]), "rejoin");
+
+    first.set_up(&["init", "--no-host", "--unused-ca"], &[]).expect_success("a second cell");
+    await_text("berth host rejoin", &node_log);
+    assert_eq!(followed(), original);
+
+    first.stop("scheduler");
+    fs::remove_dir_all(&data).expect("the second cell");
+    first
+        .berth(&[
+            "recover",
+            "--without-backup",
+            "--i-know-that-writes-may-be-lost",
+            "--data",
+            text(&data),
+        ])
+        .expect_success("recover");
+    first.local(&["init"]).expect_success("an empty cell");
+    await_text(" connected ", &hosts);
+    await_text("true", &|| (followed() != original).to_string());
+
+    first.stop("scheduler");
+    fs::remove_dir_all(&data).and_then(|()| fs::rename(&saved, &data)).expect("the first cell");
+    first.local(&["init"]).expect_success("the first cell");
+    host.berth(&[
+        "host",
+        "rejoin",
+        "127.0.0.1:31431",
+        "--config",
+        text(&host.path("etc/berth/node.toml")),
+    ])
+    .expect_success("rejoin");
+    restart_node();
+    await_text(&original, &followed);
+    await_text(" connected ", &hosts);
+}
+
+#[test]
 fn failed_preflight_check_makes_init_write_no_files() {
     let machine = Machine::new(30_400);
     let _taken = std::net::TcpListener::bind("127.0.0.1:30411").expect("a free port");

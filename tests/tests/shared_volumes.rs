@@ -74,7 +74,10 @@ fn shared_volume_keeps_locks_and_synced_writes_across_migration_and_failover() {
     );
     let up = docker.run(&[&compose[..], &["up", "-d"]].concat());
     assert!(up.code == Some(0) && up.stderr.contains("also writes volume app_data"), "{up:?}");
-    assert_eq!(docker.ok(&["volume", "inspect", "-f", "{{.Options.Shared}}", "app_data"]), "true");
+    assert_eq!(
+        docker.ok(&["volume", "inspect", "-f", "{{.Status.berth.options.Shared}}", "app_data"]),
+        "true"
+    );
     assert_eq!(docker.ok(&["ps", "-aq"]).lines().count(), 2);
     assert_eq!(docker.ok(&["network", "ls", "-q", "--filter", "type=custom"]).lines().count(), 1);
     assert!(!other("ls /sys/class/net").expect_success("ls").contains("vlan"));

@@ -87,6 +87,8 @@ pub enum Bug {
     MinimumUnchecked,
     /// A task of a service that has ended is never replaced.
     TaskNotReplaced,
+    /// A restored cell does not compare its services with the tasks that its hosts report.
+    BackupTrusted,
 }
 
 impl Bug {

@@ -20,6 +20,7 @@ mod lab;
 mod nextest;
 mod package;
 mod python;
+mod qemu;
 mod release;
 mod seaweedfs;
 mod steps;

@@ -15,7 +15,7 @@ use crate::cargo;
 use crate::process::{self, succeed};
 
 /// The commit of the newest release. CONTRIBUTING.md lists the other steps for a new release.
-const PREVIOUS: &str = "fdc6c2aedda4db0f0d47a828bbdcf26c728a6fb7";
+const PREVIOUS: &str = "85e4e922a4492c30b1acaec0f68dfed80c0236f2";
 
 /// The only test that needs the previous release's binary.
 pub const TEST: &str =

@@ -56,8 +56,11 @@ fn main() -> ExitCode {
 fn read_document() -> Result<Value, String> {
     let path = std::env::args().nth(1).ok_or("usage: check_api_document FILE")?;
     let text = std::fs::read_to_string(&path).map_err(|error| format!("{path}: {error}"))?;
-    let document: Value =
-        serde_yaml_ng::from_str(&text).map_err(|error| format!("{path}: {error}"))?;
+    let document: Value = serde_saphyr::from_str_with_options(
+        &text,
+        serde_saphyr::options! { strict_booleans: true },
+    )
+    .map_err(|error| format!("{path}: {error}"))?;
     if document["info"]["version"] != "1.50" {
         return Err(format!("{path} is not version 1.50 of the Docker Engine API document"));
     }

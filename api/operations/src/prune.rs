@@ -3,12 +3,13 @@
 //! Guarantees: an object that comes into use during a prune stays. Container networks are never
 //! removed, because operators manage them.
 
-use crate::containers::files::binds;
 use crate::images::Committer;
 use crate::images::remove::{apply_removal, builder_image, plan};
 use crate::translate::filter::Filters;
 use crate::translate::image as show;
 use crate::translate::volume::ANONYMOUS;
+use crate::translate::volume::filter_labels;
+use crate::volumes::owners::VolumeOwners;
 use crate::{
     Context, ErrorKind, OperationError, View, clock, containers, event_publisher, volumes,
 };
@@ -34,7 +35,7 @@ pub async fn containers(
     let view = context.view().await?;
     let vms: Vec<&ContainerVm> = view
         .containers()
-        .filter(|vm| is_down(vm) && vm.task().is_none())
+        .filter(|vm| is_down(vm) && vm.task().is_none() && vm.extension.hold().is_none())
         .filter(|vm| until.is_none_or(|until| vm.meta.created_at.0 * 1_000_000 < until))
         .filter(|vm| filters.pass_labels(&vm.spec.labels))
         .collect();
@@ -173,15 +174,24 @@ pub async fn volumes(
     all: bool,
 ) -> Result<Pruned<String>, OperationError> {
     let view = context.view().await?;
-    let is_prunable = |volume: &&Volume| {
+    let is_prunable = |owners: &VolumeOwners<'_>, volume: &Volume| {
         (all || volume.meta.labels.contains_key(ANONYMOUS))
-            && !is_used(&view.fleet, volume)
-            && filters.pass_labels(&volume.meta.labels)
+            && !owners.is_used(volume)
+            && filters.pass_labels(&filter_labels(volume))
     };
-    let volumes: Vec<&Volume> = view.fleet.volumes_of(view.endpoint).filter(is_prunable).collect();
+    let owners = VolumeOwners::of(&view.fleet, view.endpoint);
+    let volumes: Vec<&Volume> =
+        view.fleet.volumes_of(view.endpoint).filter(|it| is_prunable(&owners, it)).collect();
     let sizes = volumes::sizes(context, &view.fleet, volumes.iter().copied()).await;
     let (mut removed, mut reclaimed) = (Vec::new(), Bytes::ZERO);
     for volume in volumes {
+        let fleet = context.newest();
+        if !fleet
+            .volume(volume.id)
+            .is_some_and(|it| is_prunable(&VolumeOwners::of(&fleet, view.endpoint), it))
+        {
+            continue;
+        }
         match volumes::remove(context, &view, volume.id).await {
             Ok(()) => {
                 removed.push(volume.name.clone());
@@ -207,9 +217,7 @@ pub async fn volumes(
     Ok(Pruned { removed, reclaimed })
 }
 
-/// A volume of pushed files always counts as used, because on Docker Engine the sources of bind
-/// mounts are not volumes and are never pruned.
+#[doc(hidden)]
 pub fn is_used(fleet: &Fleet, volume: &Volume) -> bool {
-    volume.holds_pushed_files()
-        || fleet.volume_users(volume.id).chain(binds::alias_users(fleet, volume)).next().is_some()
+    VolumeOwners::of(fleet, volume.endpoint()).is_used(volume)
 }

@@ -1,6 +1,7 @@
 //! Removes a volume on request. The volume of pushed files needs checks beyond those of the fleet.
 
 use crate::containers::files;
+use crate::volumes::owners::VolumeOwners;
 use crate::{Context, OperationError, View};
 use berth_model::command::CommandBody;
 
@@ -16,15 +17,13 @@ pub async fn delete(
     view: &View,
     volume: &Volume,
 ) -> Result<bool, OperationError> {
-    let is_files = view.fleet.files_volume(view.endpoint).is_some_and(|it| it.id == volume.id);
-    let has_copies =
-        |vm: &&berth_model::ContainerVm| vm.spec.file_copies().any(|it| !it.is_time_zone());
-    let copier = is_files.then(|| view.containers().find(has_copies)).flatten();
-    if let Some(vm) = copier.or_else(|| files::binds::alias_users(&view.fleet, volume).next()) {
-        let (name, id) = (&volume.name, vm.id);
-        return Err(OperationError::conflict(format!("remove {name}: volume is in use - [{id}]")));
+    if let Some(owner) = VolumeOwners::of(&view.fleet, volume.endpoint()).blocker(volume) {
+        let (name, by) = (&volume.name, owner.to_string());
+        let message = format!("remove {name}: volume is in use {by}");
+        let rejection = Rejection::InUse { what: format!("volume {name}"), by };
+        return Err(OperationError { message, ..SubmitError::Rejected(rejection).into() });
     }
-    if volume.holds_pushed_files() && view.fleet.volume_users(volume.id).next().is_none() {
+    if volume.holds_pushed_files() {
         files::check_empty(context, view, volume).await?;
     }
     let command = CommandBody::RemoveVolume { id: volume.id, keep: false };

@@ -49,7 +49,10 @@ fn capacity_label_in_mount_sizes_new_and_grows_existing_volume() {
             cell.created(container, &["sleep"], json!({"HostConfig": {"Mounts": [mount]}})).await;
             assert_eq!(size_of(&cell, "data").await, Some(Bytes::mib(mib)));
         }
-        assert_eq!(cell.get("/volumes/data").await.json()["Labels"], Value::Null);
+        assert_eq!(
+            cell.get("/volumes/data").await.json()["Labels"],
+            json!({"berth.capacity": "32"})
+        );
     });
 }
 

@@ -9,10 +9,10 @@ use super::request::{ConcernedEndpoint, newest};
 use super::schema::{self, Node};
 use super::{
     Api, audit, availability, backup, capacity, cell, clusters, container_networks, container_vms,
-    datastores, endpoint_networks, endpoint_policy, endpoints, events, fields, health, hosts,
-    images, incidents, join, migrations, monitoring, networks, overview, placements, policies,
-    replicas, revocations, rules, self_service, tokens, volume_schedules, volume_stores, volumes,
-    what_if,
+    datastores, endpoint_networks, endpoint_policy, endpoints, events, fields, health, holds,
+    hosts, images, incidents, join, migrations, monitoring, networks, overview, placements,
+    policies, replaced_disks, replicas, revocations, rules, self_service, tokens, volume_schedules,
+    volume_stores, volumes, what_if,
 };
 use actix_web::http::Method;
 use actix_web::http::header::{ALLOW, HeaderValue};
@@ -76,6 +76,8 @@ const OPERATIONS: &[&[Operation]] = &[
     events::OPERATIONS,
     tokens::OPERATIONS,
     revocations::OPERATIONS,
+    holds::OPERATIONS,
+    replaced_disks::OPERATIONS,
     audit::OPERATIONS,
     join::OPERATIONS,
     monitoring::OPERATIONS,

@@ -1,6 +1,7 @@
 //! The daemons: scheduler, node, keeper and switch. Each reads its configuration, starts the code
 //! that its crate exports, and shuts down cleanly on SIGTERM or SIGINT.
 
+pub mod founding;
 pub mod keeper;
 pub mod node;
 pub mod renewal;

@@ -1,5 +1,6 @@
 //! `berth scheduler`: a replica, its nodes listener and its two HTTP APIs.
 
+use super::founding::{self, Permit};
 use super::{Arguments, ShutdownSignal, raise_open_files, renewal};
 use anyhow::{Context, Result};
 use berth_api::SharedState;
@@ -19,6 +20,8 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     raise_open_files();
     let config: SchedulerConfig = config::load(&arguments.config, &arguments.set)?;
     let tls = Tls::load(&config.tls.files()).context("cannot load the certificate")?;
+    let cell = tls.identity().cell.clone();
+    founding::check(&arguments.config, &config, &cell)?;
     let registry = Registry::new();
     let api_metrics = ApiMetrics::register(&registry).context("cannot register metrics")?;
     berth_metrics::process::register(&registry).context("cannot register metrics")?;
@@ -27,11 +30,12 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         config.docker.listener().listener("docker").map_err(anyhow::Error::msg)?,
     );
 
-    let mut options = options(&config)?;
+    let mut options = options(&config, &cell)?;
     options.api = Some(ListenAddress { address: listeners.0.address, tls: listeners.0.tls });
     let scheduler = berth_scheduler::start(options, tls.clone(), &registry)
         .await
         .context("cannot start the scheduler")?;
+    actix_rt::spawn(founding::finish(config.clone(), cell, scheduler.clone()));
     let audit = AuditOptions {
         directory: config.audit.directory.clone().unwrap_or_else(|| config.data.join("audit")),
         file_bytes: config.audit.file_bytes,
@@ -97,13 +101,18 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     }
 }
 
-fn options(config: &SchedulerConfig) -> Result<Options> {
+fn options(config: &SchedulerConfig, cell: &str) -> Result<Options> {
     let mut raft = berth_raft::Options::new(
         config.replica,
         config.peers().map_err(anyhow::Error::msg)?,
         config.raft.listen,
         config.data.clone(),
     );
+    if Permit::find(&config.data, cell) == Some(Permit::Replace) {
+        // As after a restore, this replica continues alone.
+        let address = raft.peers.get(&config.replica).copied().unwrap_or(config.raft.listen);
+        raft.peers = [(config.replica, address)].into();
+    }
     raft.snapshot_bytes_per_second = config.raft.snapshot_bytes_per_second;
     let bootstrap = BootstrapOptions {
         clusters: config

@@ -11,7 +11,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-const QEMU_MIN: (u32, u32) = (7, 2);
+const QEMU_MIN: (u64, u64) = (7, 2);
 
 pub async fn check(node: &NodeConfig, machine: &Machine, stage: Stage) -> Vec<DoctorFinding> {
     let mut findings = vec![agreement(node, machine)];
@@ -73,11 +73,26 @@ async fn programs(node: &NodeConfig) -> DoctorFinding {
 fn qemu_version(version: &str) -> DoctorFinding {
     let mut numbers = version.split('.').map_while(|number| number.parse().ok());
     match numbers.next().zip(numbers.next()) {
-        Some(found) if found >= QEMU_MIN => ok("qemu", format!("QEMU {version}")),
+        Some((major, minor)) if (major, minor) >= QEMU_MIN => {
+            qemu_bugs(version, (major, minor, numbers.next().unwrap_or(0)))
+        }
         Some(_) | None => {
             failure("qemu", format!("QEMU {version} is too old"), "install 7.2 or newer")
         }
     }
+}
+
+fn qemu_bugs(name: &str, version: qemu::known_bugs::Version) -> DoctorFinding {
+    let effects: Vec<&str> = qemu::known_bugs::of(version).map(|bug| bug.effect).collect();
+    if effects.is_empty() {
+        return ok("qemu", format!("QEMU {name}"));
+    }
+    let fix = qemu::known_bugs::of(version).filter_map(|bug| bug.next_fix(version)).max();
+    let fix = fix.map_or("a stable release".to_owned(), |(major, minor, micro)| {
+        format!("{major}.{minor}.{micro}")
+    });
+    let found = format!("QEMU {name} has known bugs: {}", effects.join("; "));
+    warning("qemu", found, format!("upgrade QEMU to {fix}, and restart or migrate the VMs"))
 }
 
 fn kvm(node: &NodeConfig) -> DoctorFinding {
@@ -211,7 +226,17 @@ mod tests {
 
     #[test]
     fn qemu_older_than_7_2_fails_check() {
-        let levels = ["6.2.0", "7.1.9", "7.2.0", "10.0.2", "x"].map(|it| qemu_version(it).level);
-        assert_eq!(levels, [Level::Failure, Level::Failure, Level::Ok, Level::Ok, Level::Failure]);
+        let levels = ["6.2.0", "7.1.9", "7.2.0", "10.0.11", "x"].map(|it| qemu_version(it).level);
+        assert_eq!(
+            levels,
+            [Level::Failure, Level::Failure, Level::Warning, Level::Ok, Level::Failure]
+        );
+    }
+
+    #[test]
+    fn qemu_check_names_known_bugs_and_the_release_that_fixes_them() {
+        let finding = qemu_version("10.1.2");
+        assert!(finding.found.contains("live disk copies are refused"), "{}", finding.found);
+        assert!(finding.fix.contains("10.2.4"), "{}", finding.fix);
     }
 }

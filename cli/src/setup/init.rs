@@ -5,6 +5,7 @@
 
 use super::configs::{API, Cell, DEFAULT, Files, NODES, Options, Plan};
 use super::{Layout, START_TIMEOUT, assets, context, run_preflight_checks, systemd};
+use crate::daemon::founding::{self, Permit};
 use crate::verbs::auth::token::JOIN_SECONDS;
 use crate::verbs::output;
 use anyhow::{Context, Result, anyhow, ensure};
@@ -38,6 +39,9 @@ pub struct Arguments {
     no_host: bool,
     #[command(flatten)]
     options: Options,
+    /// Create a cell with the CA that is in /etc/berth/pki already, and that no cell has used.
+    #[arg(long)]
+    unused_ca: bool,
     /// Write the configuration without starting the services.
     #[arg(long)]
     no_start: bool,
@@ -66,7 +70,9 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         create_cell(&arguments).await?;
     }
     let scheduler: SchedulerConfig = config::load(&file, &[])?;
-    ensure!(scheduler.join.is_some(), "this scheduler has no CA; run this on the first one");
+    let join =
+        scheduler.join.as_ref().context("this scheduler has no CA; run this on the first one")?;
+    founding::check(&file, &scheduler, Authority::load(&join.authority)?.cell())?;
     let all = [Role::Scheduler, Role::Keeper, Role::Switch, Role::Node].into_iter();
     let roles: Vec<Role> = all.filter(|role| layout.config(*role).exists()).collect();
     if arguments.no_start {
@@ -95,6 +101,19 @@ async fn create_cell(arguments: &Arguments) -> Result<()> {
         has_authority || !layout.config(Role::Node).exists(),
         "this machine is already a host of a cell; use `berth join --scheduler` to add a scheduler"
     );
+    let data = layout.state("scheduler");
+    let cell_id = match has_authority {
+        true => Authority::load(&layout.authority())?.cell().to_owned(),
+        false => CellId::random(&mut rand::rng()).to_string(),
+    };
+    let is_new = !founding::has_log(&data)? && Permit::find(&data, &cell_id).is_none();
+    ensure!(
+        !(is_new && has_authority) || arguments.unused_ca,
+        "{} has the CA of an existing cell, and `berth init` would create a second one.\n{}\n\
+         If no cell has ever used this CA, pass --unused-ca.",
+        layout.authority().display(),
+        founding::ADVICE
+    );
     let (id, cluster) =
         (HostId::random(&mut rand::rng()), plan.options.cluster.as_deref().unwrap_or(DEFAULT));
     let cell = Cell {
@@ -106,11 +125,12 @@ async fn create_cell(arguments: &Arguments) -> Result<()> {
     let mut files = if arguments.no_host { Vec::new() } else { plan.host(id, &cell)? };
     files.extend(plan.scheduler(1, cluster, None)?);
     prepare(&plan, &files, arguments.ignore_checks).await?;
+    if is_new {
+        Permit::Create.grant(&data, &cell_id)?;
+    }
     let authority = match has_authority {
         true => Authority::load(&layout.authority())?,
-        false => {
-            Authority::create(&CellId::random(&mut rand::rng()).to_string(), &layout.authority())?
-        }
+        false => Authority::create(&cell_id, &layout.authority())?,
     };
     let (ip, uname) = (plan.ip.to_string(), rustix::system::uname());
     let mut names = vec![ip.as_str(), plan.options.advertise.as_deref().unwrap_or(&ip)];

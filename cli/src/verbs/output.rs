@@ -36,7 +36,12 @@ pub fn structured(format: Format, value: &impl serde::Serialize) -> Result<()> {
 /// Returns the text that [`structured`] prints.
 pub fn serialize(format: Format, value: &impl serde::Serialize) -> Result<String> {
     match format {
-        Format::Yaml => serde_yaml_ng::to_string(value).context("cannot format the output as YAML"),
+        Format::Yaml => {
+            // Folded lines would break scripts that search the output.
+            let options = serde_saphyr::ser_options! { prefer_block_scalars: false };
+            serde_saphyr::to_string_with_options(value, options)
+                .context("cannot format the output as YAML")
+        }
         Format::Json | Format::Table => {
             let json = serde_json::to_string_pretty(value);
             Ok(json.context("cannot format the output as JSON")? + "\n")

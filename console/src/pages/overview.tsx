@@ -98,7 +98,7 @@ function Attention({ view }: { view: Api["OverviewView"] }): JSX.Element {
     <li>
       <Badge state={item.critical ? "critical" : "warning"} />
       <span>
-        {item.kind !== "cell" && <><span class="muted">{item.kind.replace("-vm", " VM")} </span><Link kind={`${item.kind}s`} name={item.kind === "rule" ? null : item.name}>{item.name}</Link><br /></>}
+        {item.kind !== "cell" && <><span class="muted">{item.kind.replace("-vm", " VM")} </span><Link kind={`${item.kind}s`} name={item.kind === "rule" || item.kind === "hold" ? null : item.name}>{item.name}</Link><br /></>}
         {sentence(item.summary).replaceAll("`", "")}
       </span>
     </li>

@@ -170,6 +170,8 @@ pub enum FailoverBlocker {
     Unharmed,
     #[error("no other host has seen its host's lease on the lost datastore expire")]
     LeaseLasts,
+    #[error("the datastore of its delta disk is unreachable; it restarts when that returns")]
+    DatastoreAway,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,6 +2,7 @@
 //! disk space, and its feature level.
 
 use super::CommandBody;
+use crate::Record;
 use crate::extension::SettingKind;
 use crate::feature_level::FeatureLevel;
 use crate::report::Fact;
@@ -105,6 +106,7 @@ impl CommandBody {
             CommandBody::MigrateDisks { .. } => "migrate_disks",
             CommandBody::ReportDiskCopy(_) => "report_disk_copy",
             CommandBody::Service(_) => "service",
+            CommandBody::Recovery(_) => "recovery",
             CommandBody::Secret(_) => "secret",
         }
     }
@@ -207,6 +209,7 @@ impl CommandBody {
             | CommandBody::KeepInUse { .. }
             | CommandBody::UnpinContainer { .. }
             | CommandBody::DrainHosts { .. }
+            | CommandBody::Recovery(_)
             | CommandBody::ReleaseBrake { .. } => false,
         }
     }
@@ -215,11 +218,24 @@ impl CommandBody {
     /// kind, add a case before this function's final default. Commands that create the cell require
     /// no feature level, because the cell has none yet.
     pub fn level(&self) -> FeatureLevel {
+        if let CommandBody::Recovery(_)
+        | CommandBody::ChangeSettings {
+            record: Record::Cell | Record::Host(_) | Record::Datastore(_) | Record::Volume(_),
+            ..
+        } = self
+        {
+            return FeatureLevel::SAFEGUARDS;
+        }
+        if let CommandBody::StartVolumeJob { work, .. } = self
+            && matches!(**work, crate::VolumeWork::BringBack { .. })
+        {
+            return FeatureLevel::SAFEGUARDS;
+        }
         if matches!(
             self,
             CommandBody::Service(_)
                 | CommandBody::Secret(_)
-                | CommandBody::ChangeSettings { record: crate::Record::Service(_), .. }
+                | CommandBody::ChangeSettings { record: Record::Service(_), .. }
         ) {
             return FeatureLevel::SERVICES;
         }

@@ -554,6 +554,7 @@ pub enum CommandBody {
     ReportDiskCopy(crate::disk_copy::DiskCopyReport),
     Service(Box<crate::service::ServiceCommand>),
     Secret(Box<crate::secret::SecretCommand>),
+    Recovery(Box<crate::recovery::RecoveryCommand>),
 }
 
 impl CommandBody {

@@ -14,8 +14,8 @@
 mod request;
 
 pub use request::{
-    ExecRequest, ImageRecipe, ImageTransferOrder, OutputFrom, SavedImage, StreamRequest,
-    VolumeStreamRequest,
+    DiskRequest, ExecRequest, ImageRecipe, ImageTransferOrder, OutputFrom, SavedImage,
+    StreamRequest, VolumeStreamRequest,
 };
 
 use crate::container::exec::ExecState;
@@ -32,7 +32,7 @@ pub use crate::compat::in_stream::*;
 
 /// The range of protocol versions that this build supports.
 pub const PROTOCOL_MIN: u16 = 4;
-pub const PROTOCOL_MAX: u16 = 8;
+pub const PROTOCOL_MAX: u16 = 9;
 
 /// Maximum frame size in either direction, in bytes. Data is sent in chunks of at most 256 KiB.
 pub const MESSAGE_MAX: usize = 8 << 20;

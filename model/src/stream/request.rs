@@ -12,6 +12,7 @@ use crate::image::registry::{
     Credentials, PullOrder, PullSelector, PushOrder, Repository, SearchOrder,
 };
 use crate::migration::MigrationNumber;
+use crate::replaced_disk::ReplacedDiskId;
 use crate::units::{Bytes, Timestamp};
 use crate::volume::Volume;
 use serde::{Deserialize, Serialize};
@@ -193,6 +194,22 @@ pub enum StreamRequest {
         datastore: DatastoreId,
         containers: Vec<ContainerId>,
     },
+    Disks {
+        datastore: DatastoreId,
+        ask: DiskRequest,
+    },
+}
+
+/// A request about all disks on a datastore. Each is answered with an encoded value as `Output`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DiskRequest {
+    /// Returns each [`crate::recovery::FoundDisk`].
+    Scan,
+    /// Returns each [`crate::replaced_disk::ReplacedDisk`].
+    ListReplaced,
+    DeleteReplaced(ReplacedDiskId),
+    /// Makes a replaced delta disk its container VM's disk on this datastore.
+    BringBackDelta(ReplacedDiskId),
 }
 
 impl StreamRequest {
@@ -225,6 +242,7 @@ impl StreamRequest {
             StreamRequest::BringImage(_) => "bring",
             StreamRequest::Volumes { .. }
             | StreamRequest::Backups { .. }
+            | StreamRequest::Disks { .. }
             | StreamRequest::NfsServer(_) => "volumes",
         }
     }
@@ -232,6 +250,12 @@ impl StreamRequest {
     /// Returns the first protocol version that supports this request.
     pub const fn since(&self) -> u16 {
         match self {
+            StreamRequest::Disks { .. } => 9,
+            StreamRequest::Volumes { ask: VolumeStreamRequest::Work { volume, .. }, .. }
+                if brings_back(volume) =>
+            {
+                9
+            }
             StreamRequest::SendDisk(_)
             | StreamRequest::ReceiveDisk(_)
             | StreamRequest::BaseDiskReaders { .. }
@@ -281,6 +305,12 @@ impl StreamRequest {
             | StreamRequest::LogsFrom { .. } => 5,
         }
     }
+}
+
+/// Whether the volume's job brings a replaced disk back.
+const fn brings_back(volume: &Volume) -> bool {
+    let Some(job) = &volume.job else { return false };
+    matches!(job.work, crate::VolumeWork::BringBack { .. })
 }
 
 /// A request about the volumes in one folder of a datastore.

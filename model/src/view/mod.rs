@@ -38,6 +38,7 @@ mod placement;
 mod pod;
 mod policy;
 mod problem;
+mod recovery;
 mod replicas;
 mod revocation;
 mod rolling;
@@ -119,6 +120,9 @@ pub use policy::{
     AdmissionView, ClusterPolicyView, PolicyOptions, PolicyRequest, PolicyView, PortHosts,
 };
 pub use problem::ProblemView;
+pub use recovery::{
+    HoldRelease, HoldView, HoldsView, ReplacedDiskSelection, ReplacedDiskView, ReplacedDisksView,
+};
 pub use replicas::{MemberRole, MemberView, ReplicaRequest, ReplicasView};
 pub use revocation::{CertifiedRole, RevocationRequest, RevocationView, RevocationsView};
 pub use rolling::{

@@ -148,6 +148,7 @@ fn stream_request_encoding_is_stable() {
         StreamRequest::SendDisk(copy(StoredDisk::Delta { container, size: Bytes(1) })),
         StreamRequest::ReceiveDisk(copy(StoredDisk::Volume(Box::new(volumes::volume(place))))),
         StreamRequest::BaseDiskReaders { datastore, containers: vec![container] },
+        StreamRequest::Disks { datastore, ask: berth_model::stream::DiskRequest::ListReplaced },
     ];
     check(
         &requests,
@@ -182,6 +183,7 @@ fn stream_request_encoding_is_stable() {
             SendDisk 1b0020c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c00110d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d010d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d00174
             ReceiveDisk 1c01107070707070707070707070707070707004646174610764656661756c740010d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0046d61696e010101610162010102010173060103762f6e0701030173080110e0e0e0e0e0e0e0e0e0e0e0e0e0e0e0e00304050010d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d010d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d00174
             BaseDiskReaders 1d10d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d00120c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0
+            Disks 1e10d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d001
         "#]],
     );
 }

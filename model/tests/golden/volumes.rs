@@ -106,6 +106,7 @@ fn volume_job_and_report_encodings_are_stable() {
         VolumeWork::Move { to: DATASTORE },
         VolumeWork::Clear { datastore: DATASTORE, end: JobState::Cancelled },
         VolumeWork::DropBackup { store, backup },
+        VolumeWork::BringBack { replaced_at: berth_model::Timestamp(8) },
     ];
     check(
         &works,
@@ -119,6 +120,7 @@ fn volume_job_and_report_encodings_are_stable() {
             Move 0610d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0
             Clear 0710d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d001
             DropBackup 0801730162
+            BringBack 0908
         "#]],
     );
     let report = JobReport { state: JobState::Cancelled, snapshots: Some(vec![snapshot()]) };

@@ -317,6 +317,9 @@ pub enum LaunchError {
     #[error("the disk of volume {name} is missing at {}; check that its datastore is mounted and \
         intact", path.display())]
     VolumeMissing { name: String, path: PathBuf },
+    #[error("the container's disk is missing at {}; check its datastore and `berth replaced-disk ls`, \
+        or remove the container and create it again", .0.display())]
+    DeltaMissing(PathBuf),
     #[error(
         "QEMU cannot be confined: {0}; fix that, or set `allow_unconfined = true` (`berth up \
          --allow-unconfined`) to run it with fewer protections"

@@ -12,6 +12,7 @@ use crate::assignment_diff::LocalVm;
 use crate::output;
 use crate::vm::copy_markers::is_spared;
 use actix::{ActorFutureExt as _, AsyncContext as _, Context, WrapFuture as _};
+use berth_model::replaced_disk::KEEP_EPOCH;
 use berth_model::{ContainerId, DatastoreId, Epoch, Fact, Want};
 use berth_node_datastore::Datastore;
 use std::fs;
@@ -113,6 +114,10 @@ impl Agent {
             }
             let work = move || match is_spared(&reached.container(container), epoch)? {
                 true => Ok(None),
+                false if epoch == KEEP_EPOCH => {
+                    crate::replaced_disks::keep_delta(&reached.container(container), container)
+                        .map(|()| None)
+                }
                 false => discard(&reached, container),
             };
             tokio::task::spawn_blocking(work).await.unwrap_or_else(|p| Err(io::Error::other(p)))

@@ -119,6 +119,7 @@ pub async fn run_with(
     let (agent, changes) = Agent::start(context, saved_runs);
     let (contact, safeguards) = connect_keeper(&settings, &agent, &metrics);
     sweep(&datastores, settings.host).await;
+    actix_rt::spawn(crate::replaced_disks::expiry::run(datastores.clone()));
 
     let (listener, stream_address) = listen(&settings)?;
     let registries = Registries::new(settings.registries.clone());

@@ -8,8 +8,10 @@
 //! - A later incarnation, or another cell, does not know this host's runs. Its assignments are
 //!   applied only after the roll call answer is in its log.
 //! - Assignments from an earlier incarnation are rejected.
+//! - A later incarnation is followed only if an operator recovered the cell.
 
 use berth_model::assignment::{Assignment, AssignmentUpdate, UpdateError};
+use berth_model::session::Lineage;
 use berth_model::{CellId, Generation, Incarnation};
 use berth_wire::codec;
 use berth_wire::planted::{self, Bug};
@@ -29,6 +31,8 @@ pub struct GenerationFloor {
 pub struct GenerationCheck {
     floor: Option<GenerationFloor>,
     held: Option<Assignment>,
+    /// The incarnation that an operator has ordered this host to leave.
+    pub(super) left: Option<Incarnation>,
     /// Whether this host's answer to the cell's roll call has yet to be committed to the Raft log.
     roll_call_pending: bool,
 }
@@ -64,7 +68,7 @@ pub enum AssignmentVerdict {
 
 impl GenerationCheck {
     pub fn new(floor: Option<GenerationFloor>) -> GenerationCheck {
-        GenerationCheck { floor, held: None, roll_call_pending: false }
+        GenerationCheck { floor, held: None, left: None, roll_call_pending: false }
     }
 
     pub fn held(&self) -> Option<Generation> {
@@ -75,6 +79,21 @@ impl GenerationCheck {
     /// pending roll call answer is committed to the Raft log.
     pub fn floor(&self) -> Option<GenerationFloor> {
         self.floor.filter(|_| !self.roll_call_pending)
+    }
+
+    /// Whether this host may follow a scheduler of this cell and lineage.
+    pub(super) fn admits(&self, cell: CellId, lineage: Lineage) -> bool {
+        self.floor.filter(|floor| floor.cell == cell).is_none_or(|floor| {
+            lineage.incarnation == floor.incarnation
+                || lineage.incarnation > floor.incarnation
+                    && lineage.is_recovered
+                    && Some(lineage.incarnation) != self.left
+        })
+    }
+
+    /// Follows this incarnation on an operator's order, even if it is an earlier one.
+    pub(super) fn rejoin(&mut self, cell: CellId, incarnation: Incarnation) {
+        self.reset(cell, incarnation, true);
     }
 
     /// Compares the cell and incarnation in a leader's `Welcome` message with those of the last

@@ -18,16 +18,12 @@ impl Session {
                 let SessionState::Registering { replica, link } = &self.state else {
                     return self.reconnect("unexpected welcome message", context);
                 };
+                if !self.admits(cell, incarnation) {
+                    return self.reconnect("the leader is of another incarnation", context);
+                }
                 tracing::info!(replica, %cell, silent_after_ms, "registered with the leader");
                 let link = link.clone();
                 let welcome = self.generation_check.welcomed(cell, incarnation);
-                if welcome == WelcomeOutcome::Past {
-                    let incarnation = incarnation.0;
-                    tracing::error!(replica, %cell, incarnation,
-                        "the scheduler belongs to an earlier incarnation of the cell");
-                    return self
-                        .reconnect("welcomed by an earlier incarnation of the cell", context);
-                }
                 let beat_ms = u64::try_from(HEARTBEAT.as_millis()).unwrap_or(u64::MAX);
                 // Give up on a silent leader after half of the time in which a leader declares a
                 // node unresponsive. This node then reaches a new leader before that timeout
@@ -166,7 +162,14 @@ impl Session {
     /// Applies a new scheduler list. The leader sends it when the schedulers or the certificate
     /// revocations change, or after this node was disconnected.
     fn update_schedulers(&mut self, schedulers: Schedulers) {
-        if self.dependencies.heard.as_ref().is_some_and(|known| !schedulers.follows(known)) {
+        // A list that was saved from a refused incarnation must not outrank that of the right one.
+        let current = self.generation_check.floor().map(|floor| floor.incarnation);
+        let known = self.dependencies.heard.as_ref().filter(|it| {
+            it.incarnation == schedulers.incarnation || current != Some(schedulers.incarnation)
+        });
+        if !self.admits(schedulers.cell, schedulers.incarnation)
+            || known.is_some_and(|known| !schedulers.follows(known))
+        {
             return;
         }
         if self.route.set_replicas(&schedulers.addresses) {

@@ -10,7 +10,9 @@ use super::route::{FIRST_WAIT, LONGEST_WAIT};
 use super::{ConnectionEvent, ConnectionEventKind, Session};
 use actix::Addr;
 use berth_metrics::node::NodeMetrics;
-use berth_model::session::{FromNode, FromScheduler, MESSAGE_MAX, PROTOCOL_MAX, PROTOCOL_MIN};
+use berth_model::session::{
+    FromNode, FromScheduler, Lineage, MESSAGE_MAX, PROTOCOL_MAX, PROTOCOL_MIN,
+};
 use berth_node_base::error_chain::with_causes;
 use berth_node_base::randomness::jitter;
 use berth_wire::hello::Hello;
@@ -39,12 +41,12 @@ pub(super) async fn serve(
 ) {
     let reason = match dial(&tls, &replicas, &metrics).await {
         Err(reason) => reason,
-        Ok((replica, link)) => {
+        Ok((replica, (link, lineage))) => {
             let (sender, receiver) = link.split();
             let (queue, messages) = mpsc::channel(QUEUE);
             let opened = ConnectionEvent {
                 attempt,
-                kind: ConnectionEventKind::Opened { replica, link: queue },
+                kind: ConnectionEventKind::Opened { replica, link: queue, lineage },
             };
             if session.send(opened).await.is_err() {
                 return;
@@ -68,7 +70,7 @@ async fn dial(
     tls: &Tls,
     replicas: &[(u64, SocketAddr)],
     metrics: &NodeMetrics,
-) -> Result<(u64, Link), String> {
+) -> Result<(u64, (Link, Option<Lineage>)), String> {
     if let [(replica, address)] = replicas {
         return Ok((*replica, open(tls, *address).await?));
     }
@@ -91,12 +93,12 @@ async fn dial(
     Ok(first)
 }
 
-async fn open(tls: &Tls, to: SocketAddr) -> Result<Link, String> {
+pub(super) async fn open(tls: &Tls, to: SocketAddr) -> Result<(Link, Option<Lineage>), String> {
     let opening = async {
         let (mut link, _) = tls.connect(to, Role::Scheduler).await?;
         link.set_limit(MESSAGE_MAX);
-        link.hello(&hello()).await?;
-        Ok::<Link, LinkError>(link)
+        let (_, theirs) = link.exchange_hello(&hello()).await?;
+        Ok::<_, LinkError>((link, Lineage::from_features(&theirs.features)))
     };
     match tokio::time::timeout(DIAL_TIMEOUT, opening).await {
         Ok(Ok(link)) => Ok(link),

@@ -25,6 +25,7 @@ mod inbound;
 mod link;
 mod orders;
 mod outbox;
+mod rejoin;
 mod route;
 mod state;
 
@@ -33,6 +34,7 @@ pub use files::{FLOOR, SCHEDULERS};
 pub use generation_check::{AssignmentVerdict, GenerationCheck, GenerationFloor};
 pub use orders::AgentOrders;
 pub use outbox::Outbox;
+pub use rejoin::order_rejoin;
 
 use crate::mailbox::{Mailbox, Posted};
 use crate::networks::Networks;
@@ -41,6 +43,7 @@ use berth_metrics::node::NodeMetrics;
 use berth_model::Fact;
 use berth_model::auth::certificate::by_name;
 use berth_model::cluster::host::HostFacts;
+use berth_model::session::Lineage;
 use berth_model::session::{FromNode, FromScheduler, Schedulers};
 use berth_node_base::randomness::jitter;
 use berth_wire::tls::Tls;
@@ -106,7 +109,7 @@ pub(crate) struct ConnectionEvent {
 
 #[derive(Debug)]
 pub(crate) enum ConnectionEventKind {
-    Opened { replica: u64, link: mpsc::Sender<FromNode> },
+    Opened { replica: u64, link: mpsc::Sender<FromNode>, lineage: Option<Lineage> },
     Received(Box<FromScheduler>),
     Ended(String),
 }
@@ -118,6 +121,8 @@ pub struct Session {
     sent_facts: Option<HostFacts>,
     route: DialSchedule,
     generation_check: GenerationCheck,
+    /// The lineage in the connected scheduler's Hello.
+    offered: Option<Lineage>,
     outbox: Outbox,
     state: SessionState,
     /// Sequence number of the current connection attempt.
@@ -147,7 +152,8 @@ struct SessionFiles {
 
 impl Session {
     /// Starts the session on the current arbiter. The node registers with `facts`.
-    pub fn start(dependencies: SessionContext, facts: HostFacts) -> Addr<Session> {
+    pub fn start(mut dependencies: SessionContext, facts: HostFacts) -> Addr<Session> {
+        let generation_check = rejoin::generation_check(&mut dependencies);
         let first =
             usize::from(dependencies.tls.identity().id.bytes().fold(0_u8, u8::wrapping_add));
         let mut route = DialSchedule::new(&dependencies.seeds, first);
@@ -155,7 +161,7 @@ impl Session {
             route.set_replicas(&listed.addresses);
             dependencies.tls.revoke(by_name(&listed.revoked));
         }
-        let generation_check = GenerationCheck::new(dependencies.floor);
+
         Session::create(|context| {
             context.set_mailbox_capacity(MAILBOX);
             Session {
@@ -164,6 +170,7 @@ impl Session {
                 sent_facts: None,
                 route,
                 generation_check,
+                offered: None,
                 outbox: Outbox::default(),
                 state: SessionState::Waiting,
                 attempt: 0,
@@ -215,6 +222,13 @@ impl Session {
 
     fn opened(&mut self, replica: u64, link: mpsc::Sender<FromNode>, context: &mut Context<Self>) {
         self.route.answered(replica);
+        // A scheduler with which this host has registered would count it as its own.
+        if let (Some(offered), Ok(cell)) =
+            (self.offered, self.dependencies.tls.identity().cell.parse())
+            && !self.admits(cell, offered.incarnation)
+        {
+            return self.reconnect("the scheduler is of another incarnation", context);
+        }
         let register = FromNode::Register {
             facts: Box::new(self.facts.clone()),
             held: self.generation_check.held(),
@@ -330,7 +344,10 @@ impl Handler<ConnectionEvent> for Session {
             return;
         }
         match event.kind {
-            ConnectionEventKind::Opened { replica, link } => self.opened(replica, link, context),
+            ConnectionEventKind::Opened { replica, link, lineage } => {
+                self.offered = lineage;
+                self.opened(replica, link, context);
+            }
             ConnectionEventKind::Received(message) => self.received(*message, context),
             ConnectionEventKind::Ended(reason) => self.reconnect(&reason, context),
         }

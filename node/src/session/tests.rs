@@ -137,7 +137,11 @@ impl Fixture {
     async fn handshake(&self, tcp: TcpStream) -> Option<(Link, HostFacts)> {
         let (mut link, peer) = self.scheduler.accept(tcp, &[Role::Node]).await.ok()?;
         assert_eq!(peer.id, "host-1");
-        link.hello(&link::hello()).await.ok()?;
+        let mut hello = link::hello();
+        hello
+            .features
+            .push(Lineage { incarnation: Incarnation(5), is_recovered: true }.to_feature());
+        link.hello(&hello).await.ok()?;
         let first = link.receive().await.ok()??;
         let FromNode::Register { facts, .. } = first else {
             panic!("the first message must be Register: {first:?}");
@@ -470,14 +474,16 @@ async fn restored_cell_gets_roll_call_answer_before_assignments_apply() {
     link.send(&full_assignment).await.unwrap();
     assert_eq!(next(&mut link).await, FromNode::Obeyed { generation: Generation(3) });
     drop(link);
-    // The node reconnects to a stale leader, whose incarnation predates the cell's restore.
-    let (mut link, _) = fixture.accept_node(1).await;
-    link.send(&welcome(Incarnation(0))).await.unwrap();
-    assert_eq!(
-        link.receive::<FromNode>().await.unwrap_or(None),
-        None,
-        "the node must close the connection"
-    );
+    // The node reconnects to a leader from before the restore, and to a cell that nobody recovered.
+    for refused in [0, 6] {
+        let (mut link, _) = fixture.accept_node(1).await;
+        link.send(&welcome(Incarnation(refused))).await.unwrap();
+        assert_eq!(
+            link.receive::<FromNode>().await.unwrap_or(None),
+            None,
+            "the node must close the connection"
+        );
+    }
 }
 
 #[actix_rt::test]

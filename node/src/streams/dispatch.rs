@@ -103,6 +103,9 @@ pub(super) async fn admit(
         StreamRequest::BaseDiskReaders { datastore, containers } => {
             disk_usage::list_base_readers(link, &context, datastore, containers).await
         }
+        StreamRequest::Disks { datastore, ask } => {
+            super::disks::serve(link, &context, datastore, ask).await
+        }
         StreamRequest::NfsServer(server) => volumes::ask_nfs_server(link, server).await,
         StreamRequest::AwaitNics { container, epoch, networks } => {
             control::await_nics(link, &context, container, epoch, networks).await

@@ -21,6 +21,7 @@ mod attach;
 mod control;
 mod disk_copy;
 mod disk_usage;
+mod disks;
 mod dispatch;
 mod exec;
 mod guest_operation;

@@ -2,8 +2,8 @@
 //! a job, list backups, and check an NFS server.
 
 use super::{StreamContext, StreamEnd, close, disk_usage, reachable_datastore, refuse, send};
-use crate::streams::volume_jobs::{self, blocking};
-use crate::volumes;
+use crate::streams::volume_jobs;
+use crate::volumes::{self, blocking};
 use crate::volumes::job_client::JobClient;
 use berth_model::stream::{
     DATA_MAX, FromNode, OutputStream, StreamRefusal, ToNode, VolumeStreamRequest,
@@ -46,7 +46,10 @@ pub async fn serve(
             disk_usage::measure_usage(link, ids.into_iter().map(disk).collect()).await;
         }
         (VolumeStreamRequest::Remove { volume, epoch }, Ok(datastore)) => {
-            let removing = blocking(move || volumes::remove(&datastore, &folder, volume, epoch));
+            let removing = blocking(move || {
+                let trash_path = volumes::remove(&datastore, &folder, volume, epoch)?;
+                crate::replaced_disks::delete_of_volume(&datastore, volume).map(|()| trash_path)
+            });
             let trash_path = match removing.await {
                 Ok(trash_path) => trash_path,
                 Err(error) => {
@@ -62,7 +65,8 @@ pub async fn serve(
             send_result(link, blocking(move || keep().map(|()| Vec::new()))).await;
         }
         (VolumeStreamRequest::Find, Ok(datastore)) => {
-            send_result(link, find(context, datastore, folder)).await
+            let found = find_with_snapshots(context, datastore, folder);
+            send_result(link, async { Ok(codec::encode(&found.await?)) }).await
         }
     }
     Ok(())
@@ -139,11 +143,11 @@ async fn work(
     close(sender, end.map_or_else(|end| end, |()| StreamEnd::End)).await;
 }
 
-async fn find(
+pub(super) async fn find_with_snapshots(
     context: &StreamContext,
     datastore: Arc<Datastore>,
     folder: String,
-) -> io::Result<Vec<u8>> {
+) -> io::Result<Vec<Volume>> {
     let (find_datastore, find_folder) = (datastore.clone(), folder.clone());
     let mut found = blocking(move || volumes::find(&find_datastore, &find_folder)).await?;
     for volume in &mut found {
@@ -168,7 +172,7 @@ async fn find(
                 "cannot list the snapshots of a volume"),
         }
     }
-    Ok(codec::encode(&found))
+    Ok(found)
 }
 
 /// Runs `work` and sends its output, if any, followed by the end of the stream.

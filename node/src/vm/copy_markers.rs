@@ -13,7 +13,7 @@ use std::path::Path;
 
 pub const INCOMING_FILE: &str = "incoming";
 pub const COPIED_FILE: &str = "copied";
-pub const DELTA_FILE: &str = "delta.qcow2";
+pub const DELTA_FILE: &str = crate::replaced_disks::DELTA_FILE;
 
 /// Whether an order with this epoch must spare a container's directory, because it is for a failed move and the
 /// directory has a complete disk from elsewhere.

@@ -171,6 +171,13 @@ pub fn remove(
     Ok(trash_path)
 }
 
+/// Runs `work` on the blocking thread pool.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    tokio::task::spawn_blocking(work).await.unwrap_or_else(|panic| Err(io::Error::other(panic)))
+}
+
 /// Deletes a directory that [`Datastore::move_to_trash`] moved to the trash.
 pub fn delete(trash_path: Option<PathBuf>) -> io::Result<()> {
     match trash_path.map(fs::remove_dir_all) {
@@ -249,9 +256,7 @@ pub fn find(datastore: &Datastore, folder: &str) -> io::Result<Vec<Volume>> {
 /// Reads one volume. Returns `None` if it is only partially created or has been moved.
 fn inspect_volume(datastore: &Datastore, folder: &str, id: VolumeId) -> io::Result<Option<Volume>> {
     let directory = datastore.volume(folder, id);
-    let Some(VolumeDescription { volume }) = FORMAT.read(&directory.join(DESCRIPTION_FILE))? else {
-        return Ok(None);
-    };
+    let Some(volume) = described(datastore, folder, id)? else { return Ok(None) };
     if markers::moved_to(&directory)?.is_some() {
         return Ok(None);
     }
@@ -262,9 +267,22 @@ fn inspect_volume(datastore: &Datastore, folder: &str, id: VolumeId) -> io::Resu
     if !disk.stands_alone {
         return Err(io::Error::other("the disk depends on a backing file"));
     }
+    Ok(Some(Volume { size: disk.size, ..volume }))
+}
+
+/// Reads a volume's description, with its current location and epoch.
+pub(crate) fn described(
+    datastore: &Datastore,
+    folder: &str,
+    id: VolumeId,
+) -> io::Result<Option<Volume>> {
+    let directory = datastore.volume(folder, id);
+    let Some(VolumeDescription { volume }) = FORMAT.read(&directory.join(DESCRIPTION_FILE))? else {
+        return Ok(None);
+    };
     let epoch = owner(&directory)?.map_or(volume.epoch, |owner| owner.volume_epoch);
     let place = VolumePlace::Disk { datastore: datastore.id, folder: folder.to_owned() };
-    Ok(Some(Volume { id, place, size: disk.size, epoch, state: VolumeState::Ready, ..volume }))
+    Ok(Some(Volume { id, place, epoch, state: VolumeState::Ready, ..volume }))
 }
 
 #[cfg(test)]

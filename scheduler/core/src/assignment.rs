@@ -10,11 +10,14 @@ use crate::fleet::Fleet;
 use berth_model::container::StopOrder;
 use berth_model::disk_copy::{failed_copy_epoch, migration_token};
 use berth_model::mobility::Manner;
+use berth_model::recovery::KEEPS_DISKS_LABEL;
+use berth_model::replaced_disk::{HAS_DELTA_LABEL, KEEP_EPOCH};
 use berth_model::{
     Assignment, ContainerId, ContainerVm, DatastoreId, Epoch, Generation, HostId, NumaNodes,
     RunOrder, VmOrder, VmState, Want,
 };
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 const SIGKILL: u8 = 9;
 
@@ -45,10 +48,14 @@ fn orphaned_disks(fleet: &Fleet, host: HostId) -> impl Iterator<Item = (Containe
         |id, datastore| fleet.container(id).and_then(|vm| vm.datastore) == Some(datastore);
     let reachable =
         fleet.leftovers_on(host).filter(move |(id, on)| reaches(*on) && !is_in_use(*id, *on));
+    // An older node would delete a disk that must be kept.
+    let keeps = fleet.host(host).is_some_and(|it| it.facts.labels.contains_key(KEEPS_DISKS_LABEL));
+    let reachable = reachable.filter(move |(id, on)| keeps || !fleet.keeps_leftover(*id, *on));
     // The epoch lets the node distinguish the orders for two moves in quick succession.
     reachable.map(move |(id, datastore)| {
         let copy = fleet.last_delta_copy(id).filter(|it| it.manner == Manner::Cold);
         let epoch = match copy {
+            _ if fleet.keeps_leftover(id, datastore) => KEEP_EPOCH,
             Some(copy) if copy.copies.delta == Some(datastore) => {
                 failed_copy_epoch(migration_token(copy.number).as_bytes())
             }
@@ -122,9 +129,13 @@ fn order(fleet: &Fleet, host: HostId, vm: &ContainerVm) -> Option<(ContainerId, 
 /// Builds the description of a container VM for a host that runs it or reads its files.
 pub fn run_order(fleet: &Fleet, host: HostId, vm: &ContainerVm) -> Option<RunOrder> {
     let host = fleet.host(host)?;
+    let mut spec = fleet.spec_for_node(vm);
+    if fleet.requires_delta(vm) {
+        Arc::make_mut(&mut spec).labels.insert(HAS_DELTA_LABEL.to_owned(), String::new());
+    }
     Some(RunOrder {
         name: vm.name.clone(),
-        spec: fleet.spec_for_node(vm),
+        spec,
         image_datastore: image_datastore(fleet, host, vm, vm.datastore?),
         cpu_model: fleet.cluster(host.cluster)?.cpu_model_on(&host.facts),
         numa: numa_ids(host, vm.numa),

@@ -7,7 +7,7 @@
 use super::node_session::{NodeSession, NodeSessionContext};
 use actix::ArbiterHandle;
 use berth_model::HostId;
-use berth_model::session::{FromNode, MESSAGE_MAX, PROTOCOL_MAX, PROTOCOL_MIN};
+use berth_model::session::{FromNode, Lineage, MESSAGE_MAX, PROTOCOL_MAX, PROTOCOL_MIN};
 use berth_wire::hello::Hello;
 use berth_wire::link::LinkError;
 use berth_wire::tls::{Role, Tls};
@@ -93,7 +93,8 @@ async fn accept_node(
     tcp.set_nodelay(true)?;
     let (mut link, identity) = context.tls.accept(tcp, &[Role::Node]).await?;
     link.set_limit(MESSAGE_MAX);
-    link.hello(&local_hello()).await?;
+    let lineage = context.session.published.fleet.borrow().lineage();
+    link.hello(&local_hello(lineage)).await?;
     let host: HostId =
         identity.id.parse().map_err(|_| RegistrationError::NotAHost(identity.id.clone()))?;
     let first = tokio::time::timeout(REGISTER_TIMEOUT, link.receive::<FromNode>()).await;
@@ -117,11 +118,11 @@ async fn accept_node(
     }
 }
 
-fn local_hello() -> Hello {
+fn local_hello(lineage: Option<Lineage>) -> Hello {
     Hello {
         protocol_min: PROTOCOL_MIN,
         protocol_max: PROTOCOL_MAX,
         build: env!("CARGO_PKG_VERSION").to_owned(),
-        features: Vec::new(),
+        features: lineage.map(Lineage::to_feature).into_iter().collect(),
     }
 }

@@ -56,6 +56,7 @@ pub fn restore(
     let Backup { header, mut fleet } = backup;
     let previous_replicas = fleet.published_replicas().collect();
     let index = fleet.index() + 1;
+    fleet.upgrade_for_restore();
     fleet.start_new_incarnation(index, fleet.incarnation().next(now));
     let at = (index, fleet.time().0);
     let first = (replica, address);
@@ -83,6 +84,7 @@ pub fn recover(directory: &Path, now: Timestamp) -> Result<RestoredCell, Restore
     if fleet.cell().is_none() {
         return Err(RestoreError::NoCell);
     }
+    fleet.upgrade_for_restore();
     fleet.start_new_incarnation(index + 1, fleet.incarnation().next(now));
     bootstrap::rebootstrap_group(directory, &position, &fleet.encode())?;
     restored_cell(&fleet, replica, index.saturating_sub(commit))

@@ -9,6 +9,7 @@
 
 mod checks;
 mod operator;
+mod restore;
 mod services;
 mod tenant;
 mod user;
@@ -31,13 +32,9 @@ const TENANTS: [&str; 3] = ["red", "green", "blue"];
 #[test]
 fn random_requests_and_faults_keep_apis_consistent_and_leak_nothing() {
     let _claims = Claims::begin();
-    let seed = match std::env::var("BERTH_SEED") {
-        Ok(seed) => seed.parse().expect("BERTH_SEED is a number"),
-        Err(_) if is_long() => u64::from(rand::random::<u32>()),
-        Err(_) => 1,
-    };
+    let seed = seed();
     claim(&format!("no request gets a 500 or hangs (BERTH_SEED={seed})"));
-    let cell = start_cell();
+    let cell = start_cell("ru", PORT_BASE, 3);
     let tenants = TENANTS.map(|name| Tenant::create(&cell, name));
     // The first tenant has two users, whose requests race.
     let logins = tenants.iter().chain(&tenants[..1]).map(Some).chain([None]);
@@ -45,12 +42,7 @@ fn random_requests_and_faults_keep_apis_consistent_and_leak_nothing() {
         logins.zip(0..).map(|(tenant, n)| User::new(&cell, tenant, seed * 8 + n)).collect();
 
     for round in 1..=by_length(3, 30) {
-        let end = wait::now() + ROUND;
-        std::thread::scope(|scope| {
-            for user in &mut users {
-                scope.spawn(move || user.act_until(&actions_of(user), end));
-            }
-        });
+        act(&mut users, ROUND);
         claim(&format!("both APIs agree after round {round}"));
         users[..TENANTS.len()].iter_mut().for_each(checks::await_agreement);
     }
@@ -77,12 +69,30 @@ fn actions_of(user: &User<'_>) -> Vec<Action> {
 
 /// Starts a cell with small hosts, so that some requests are refused for lack of capacity and
 /// others preempt running VMs.
-fn start_cell() -> Cell {
+fn start_cell(name: &str, port_base: u16, replicas: u16) -> Cell {
     let options = "--hypervisor simulated --isolation processes --spares 0 --hosts 4 \
                    --cluster east --cluster west --host-cpus 4 --host-memory-mib 2048";
-    let cell = Cell::up_with("ru", PORT_BASE, &Vec::from_iter(options.split_whitespace()));
+    let options = format!("{options} --replicas {replicas}");
+    let cell = Cell::up_with(name, port_base, &Vec::from_iter(options.split_whitespace()));
     for cluster in CLUSTERS {
         command_line::ok(&cell, 1, &["ha", "set", cluster, "--lease-seconds", "10"]);
     }
     cell
+}
+
+fn seed() -> u64 {
+    match std::env::var("BERTH_SEED") {
+        Ok(seed) => seed.parse().expect("BERTH_SEED is a number"),
+        Err(_) if is_long() => u64::from(rand::random::<u32>()),
+        Err(_) => 1,
+    }
+}
+
+fn act(users: &mut [User<'_>], duration: Duration) {
+    let end = wait::now() + duration;
+    std::thread::scope(|scope| {
+        for user in users {
+            scope.spawn(move || user.act_until(&actions_of(user), end));
+        }
+    });
 }

@@ -86,7 +86,9 @@ pub const ACTIONS: &[Action] = &[
     action("capacity", 2, |it| it.cli("capacity --memory 256m").is_ok()),
     action("balance", 3, |it| cli(it, &CLUSTERS, "balance {}")),
     action("release brake", 3, |it| cli(it, &CLUSTERS, "ha release-brake {}")),
-    action("status", 6, |it| cli(it, &["status", "incident list", "get migrations"], "{}")),
+    action("status", 6, |it| {
+        cli(it, &["status", "incident list", "hold ls", "replaced-disk ls", "get migrations"], "{}")
+    }),
     action("kill a scheduler", 2, |it| kill(it, "scheduler", &[1, 2, 3])),
     action("kill a node", 2, |it| kill(it, "node", &[1, 2, 3, 4])),
     action("kill a host", 3, |it| {
@@ -99,7 +101,7 @@ pub const ACTIONS: &[Action] = &[
 /// Restores every scheduler and host, and ends all drains and maintenance.
 pub fn end_faults(operator: &mut User<'_>) {
     revive(operator);
-    (1..=3).for_each(|replica| operator.cell.await_scheduler(replica));
+    (1..=operator.replicas).for_each(|replica| operator.cell.await_scheduler(replica));
     wait::until(RECOVERY, "every host is connected", || {
         for cluster in
             operator.list("/clusters")?.iter().filter(|it| !it["rolling_maintenance"].is_null())

@@ -43,6 +43,7 @@ pub struct User<'a> {
     pub dead_hosts: BTreeSet<&'static str>,
     rng: StdRng,
     replica: u16,
+    pub replicas: u16,
 }
 
 #[derive(Debug)]
@@ -64,13 +65,22 @@ impl Response {
 
 impl<'a> User<'a> {
     pub fn new(cell: &'a Cell, tenant: Option<&'a Tenant>, seed: u64) -> Self {
+        let replicas = u16::try_from(cell.pids("scheduler", None).len()).expect("a few replicas");
         let (succeeded, dead_hosts) = Default::default();
-        User { cell, tenant, succeeded, dead_hosts, rng: StdRng::seed_from_u64(seed), replica: 1 }
+        User {
+            cell,
+            tenant,
+            succeeded,
+            dead_hosts,
+            rng: StdRng::seed_from_u64(seed),
+            replica: 1,
+            replicas,
+        }
     }
 
     pub fn act_until(&mut self, actions: &[Action], end: Instant) {
         while wait::now() < end {
-            self.replica = self.rng.random_range(1..=3);
+            self.replica = self.rng.random_range(1..=self.replicas);
             let action = actions.choose_weighted(&mut self.rng, |it| it.weight).expect("weights");
             if (action.run)(self) {
                 self.succeeded.insert(action.name);

@@ -12,6 +12,7 @@ mod labels;
 mod list;
 mod metrics;
 mod rust_paths;
+mod rust_paths_85e4e92;
 mod rust_paths_fdc6c2a;
 
 use std::process::{Command, Stdio};

@@ -210,6 +210,15 @@ fn run(
                 let program = seaweedfs::prepare(&Cache::open()?)?;
                 environment.push((seaweedfs::VARIABLE.to_owned(), program.into()));
             }
+            if matches!(tests, Tests::Listed(shares::ON_QEMU_10))
+                && let Some(first) = crate::qemu::prepare_version_10(&Cache::open()?)?
+            {
+                for (_, path) in environment.iter_mut().filter(|(name, _)| name == "PATH") {
+                    *path = std::env::join_paths(
+                        [first.clone()].into_iter().chain(std::env::split_paths(path)),
+                    )?;
+                }
+            }
             runner.run(tests, if is_long { "long" } else { "default" }, &environment)
         }
     }

@@ -184,13 +184,21 @@ mod tests {
         let runner = Runner::new(&workspace, &[]).unwrap();
         let all = runner.list(Tests::Named).unwrap();
         // Ignore the fuzz tests in the shards of `--full`: one shard deliberately repeats them for
-        // longer than the ordinary run does.
-        let is_new = |part: &&Part| !matches!(part.work, Work::Tests(Tests::Parsers { .. }));
+        // longer than the ordinary run does. Another repeats tests on QEMU 10.
+        let is_new = |part: &&Part| {
+            !matches!(
+                part.work,
+                Work::Tests(Tests::Parsers { .. } | Tests::Listed(shares::ON_QEMU_10))
+            )
+        };
         let shares = SHARES.into_iter().flatten().filter(is_new);
         assert_each_runs_once(&runner, all.clone(), ORDINARY.iter().chain(shares));
         assert_each_runs_once(&runner, all.clone(), LONG.iter());
 
-        for entry in [shares::listed(), parts::listed(), vec![release::TEST]].concat() {
+        for entry in
+            [shares::listed(), parts::listed(), shares::ON_QEMU_10.to_vec(), vec![release::TEST]]
+                .concat()
+        {
             let starts = [entry.to_owned(), format!("{END_TO_END} {entry}")];
             let matches = |test: &String| starts.iter().any(|start| test.starts_with(start));
             assert!(all.iter().any(matches), "`{entry}` matches no test");

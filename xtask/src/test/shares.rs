@@ -12,7 +12,7 @@ use crate::cargo::Workspace;
 use crate::process::{capture, command};
 use crate::seaweedfs;
 
-pub const SHARES: [&[Part]; 6] = [
+pub const SHARES: [&[Part]; 7] = [
     &[tests("storage", "", Tests::Listed(STORAGE))],
     &[tests("fleet", "", Tests::Listed(FLEET))],
     &[
@@ -22,9 +22,11 @@ pub const SHARES: [&[Part]; 6] = [
     &[DOC_TESTS, AGENT, tests("interfaces", "", Tests::Listed(INTERFACES))],
     &[tests("services", "", Tests::Listed(SERVICES))],
     &[tests("engines", "", Tests::Listed(ENGINES))],
+    &[tests("QEMU 10", "", Tests::Listed(ON_QEMU_10))],
 ];
 
 const STORAGE: &[&str] = &[
+    "accidents::disks_",
     "bench::storage_bench",
     "databases::",
     "durability::",
@@ -50,6 +52,7 @@ const FLEET: &[&str] = &[
     "migration::",
     "networks::",
     "placement::",
+    "random_user::restore::",
     "restore::",
     "tenants::",
     "trust::",
@@ -76,6 +79,10 @@ const SERVICES: &[&str] = &["placement_api::field_boundary", "services::"];
 /// The tests that run a Docker Engine in a guest.
 const ENGINES: &[&str] = &["builds::", "compose_data::project_in_a_pod"];
 
+/// The tests of other shares that use QEMU's block jobs or migration. They run again on QEMU 10.
+pub const ON_QEMU_10: &[&str] =
+    &["accidents::disks_", "migration::", "migration_with_disks::", "volume_jobs::"];
+
 /// The tests of all shards, in the entry format of [`Tests::Listed`].
 pub fn listed() -> Vec<&'static str> {
     [STORAGE, FLEET, WORKLOADS, INTERFACES, SERVICES, ENGINES].concat()
@@ -98,8 +105,9 @@ mod tests {
 
     #[test]
     fn every_test_shard_is_selected_by_some_commit_hash() {
-        let shares = ["0000f", "0001f", "abcef", "0003f", "0004f", "0005f", "fffff"].map(of_commit);
-        assert_eq!(shares, [1, 2, 3, 4, 5, 6, 4].map(Some));
+        let shares =
+            ["0000f", "0001f", "0002f", "0003f", "0004f", "0005f", "0006f", "fffff"].map(of_commit);
+        assert_eq!(shares, [1, 2, 3, 4, 5, 6, 7, 2].map(Some));
         assert_eq!(of_commit("HEAD"), None);
     }
 }

@@ -7,14 +7,16 @@ use super::call::Call;
 use super::call::created;
 use super::error::DockerError;
 use berth_api_operations::controllers::can_serve_volumes;
-use berth_api_operations::prune::{self, is_used};
+use berth_api_operations::prune;
 use berth_api_operations::streams::StreamError;
 use berth_api_operations::translate::container::listing;
 use berth_api_operations::translate::fields;
 use berth_api_operations::translate::filter::Filters;
 use berth_api_operations::translate::volume::DRIVER;
 use berth_api_operations::translate::volume::VolumeRequest;
+use berth_api_operations::translate::volume::filter_labels;
 use berth_api_operations::volume_removal;
+use berth_api_operations::volumes::owners::VolumeOwners;
 use berth_api_operations::volumes::{create, sizes};
 use berth_model::stream::StreamRequest;
 use berth_model::{Bytes, Volume, VolumePlace};
@@ -56,11 +58,14 @@ pub(super) async fn list(call: &Call) -> Result<Answer, DockerError> {
     let names = filters.values("name").iter().map(|name| listing::name_pattern(name));
     let names = names.collect::<Result<Vec<_>, _>>()?;
     let view = call.view().await?;
+    let owners = VolumeOwners::of(&view.fleet, view.endpoint);
     let criterion = |volume: &&Volume| {
-        dangling.is_none_or(|dangling| dangling != is_used(&view.fleet, volume))
-            && filters.pass("driver", |criterion| criterion == DRIVER)
+        dangling.is_none_or(|dangling| dangling != owners.is_used(volume))
+            && filters.pass("driver", |criterion| {
+                criterion == DRIVER || criterion == volume.creation().driver
+            })
             && (names.is_empty() || names.iter().any(|name| name.is_match(&volume.name)))
-            && filters.pass_labels(&volume.meta.labels)
+            && filters.pass_labels(&filter_labels(volume))
     };
     let volumes = view.fleet.volumes_of(view.endpoint).filter(criterion);
     let lines: Vec<Value> = volumes.map(|volume| show::summary(&view.fleet, volume)).collect();

@@ -1,7 +1,7 @@
 //! Volumes as `docker volume` shows them.
 
 use berth_api_operations::translate::time;
-use berth_api_operations::translate::volume::DRIVER;
+use berth_api_operations::volumes::owners::VolumeOwners;
 use berth_model::{Bytes, HostState, Volume, VolumeId, VolumePlace};
 use berth_scheduler::Fleet;
 use serde_json::{Value, json};
@@ -15,15 +15,16 @@ pub fn summary(fleet: &Fleet, volume: &Volume) -> Value {
         true => Value::Null,
         false => json!(pairs),
     };
+    let creation = volume.creation();
     json!({
         "Name": volume.name,
-        "Driver": DRIVER,
+        "Driver": creation.driver,
         "Mountpoint": mountpoint(fleet, volume),
         "CreatedAt": time::show(volume.meta.created_at),
-        "Labels": map_or_null(&volume.meta.labels),
+        "Labels": map_or_null(&creation.labels),
         // To a client, the endpoint is a single engine.
         "Scope": "local",
-        "Options": map_or_null(&volume.options),
+        "Options": map_or_null(&creation.options),
     })
 }
 
@@ -64,6 +65,8 @@ pub fn status(fleet: &Fleet, volume: &Volume) -> Value {
         "hosts": connected.map(|host| &host.facts.name).collect::<Vec<_>>(),
         "state": volume.state.name(),
         "shared": volume.is_shared(),
+        "labels": volume.meta.labels,
+        "options": berth_model::volume_creation::effective_options(&volume.options),
         "holder": holder.map(|vm| &vm.name),
         "users": users().map(|vm| &vm.name).collect::<Vec<_>>(),
     })
@@ -72,5 +75,10 @@ pub fn status(fleet: &Fleet, volume: &Volume) -> Value {
 /// Renders a volume's `UsageData`. Docker uses -1 for an unknown size.
 pub fn usage(fleet: &Fleet, volume: &Volume, sizes: &BTreeMap<VolumeId, Bytes>) -> Value {
     let size = sizes.get(&volume.id).map_or(json!(-1), |size| json!(size.0));
-    json!({"Size": size, "RefCount": fleet.volume_users(volume.id).count()})
+    // Clients count a volume without references as reclaimable.
+    let references = match fleet.volume_users(volume.id).count() {
+        0 => usize::from(VolumeOwners::of(fleet, volume.endpoint()).is_used(volume)),
+        users => users,
+    };
+    json!({"Size": size, "RefCount": references})
 }

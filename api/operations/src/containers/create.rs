@@ -156,6 +156,7 @@ pub async fn plan(
     let new =
         NewContainer { id, name: request.name.unwrap_or_default(), spec, labels, reservation };
     let extension = settings.is_privileged().then_some(Setting::Privileged).into_iter().collect();
+    warnings.extend(mounts.restore_warning(view));
     Ok(PlannedContainer { new, warnings, image: image.clone(), mounts, extension })
 }
 

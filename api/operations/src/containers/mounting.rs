@@ -55,6 +55,17 @@ pub struct MountPlan {
 }
 
 impl MountPlan {
+    /// Warns that a new, empty volume may have a namesake that a restored cell has not found yet.
+    pub(super) fn restore_warning(&self, view: &View) -> Option<String> {
+        let name = self.new.iter().find_map(|it| it.settings.name.as_ref())?;
+        view.fleet.lineage().filter(|it| it.is_recovered)?;
+        view.fleet.datastores().find(|it| view.fleet.needs_scan(it.id))?;
+        Some(format!(
+            "volume {name} is new and empty; if it existed before the cell was restored, its data \
+             is on a datastore that has not returned yet"
+        ))
+    }
+
     pub async fn plan(
         context: &Context,
         view: &View,

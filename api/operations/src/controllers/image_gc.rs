@@ -91,7 +91,7 @@ pub async fn free_space(controllers: &Controllers, datastore: DatastoreId) {
         }
     };
     let fleet = &reading.fleet;
-    if fleet.roll_call().is_some() {
+    if fleet.roll_call().is_some() || fleet.needs_scan(datastore) {
         return;
     }
     let Some(datastore) = fleet.datastore(datastore) else { return };

@@ -1,11 +1,12 @@
 //! The leader's background loops: image garbage collection, volume removal, volume jobs, volume
-//! schedules, file servers, offline disk copies and the stored objects of drained clusters. Both APIs rely on them.
+//! schedules, file servers, offline disk copies, the stored objects of drained clusters, and datastore scans.
 //! The controller of services is in `services`, because it calls operations.
 //!
 //! Every replica runs the loops, and they act only while it leads. They keep no state that a new
 //! leader needs: their work is recorded in the fleet.
 
 mod cold_migrations;
+mod datastore_scan;
 mod disk_relay;
 mod evacuation;
 mod file_servers;
@@ -16,6 +17,8 @@ pub mod testing;
 mod volume_jobs;
 mod volume_removal;
 pub mod volume_schedules;
+
+pub use datastore_scan::disk_host;
 
 use crate::streams::Streams;
 use berth_metrics::api::ApiMetrics;
@@ -69,6 +72,7 @@ impl Controllers {
     pub fn start(self: &Arc<Self>) {
         self.started.call_once(|| {
             tokio::spawn(image_gc::run(self.clone()));
+            tokio::spawn(datastore_scan::run(self.clone()));
             tokio::spawn(file_servers::run(self.clone()));
             tokio::spawn(volume_removal::run(self.clone()));
             tokio::spawn(volume_jobs::run(self.clone()));

@@ -17,6 +17,7 @@ use super::{Controllers, is_leader, submit_once, submit_own};
 use crate::listener::stopped;
 use crate::streams::{StreamChunk, StreamError};
 use berth_model::command::CommandBody;
+use berth_model::recovery::KEEPS_DISKS_LABEL;
 use berth_model::stream::{StreamRequest, VolumeStreamRequest};
 use berth_model::{
     Bytes, ContainerId, DatastoreId, Epoch, Host, HostId, HostState, IdempotencyKey, JobReport,
@@ -227,6 +228,8 @@ struct HostRequirements<'a> {
     /// datastore is first.
     datastores: Vec<DatastoreId>,
     store: Option<&'a str>,
+    /// Whether the job replaces a disk, which older nodes would delete.
+    replaces: bool,
 }
 
 impl<'a> HostRequirements<'a> {
@@ -234,6 +237,7 @@ impl<'a> HostRequirements<'a> {
         let (datastores, store) = match work {
             VolumeWork::Snapshot { .. }
             | VolumeWork::DropSnapshot { .. }
+            | VolumeWork::BringBack { .. }
             | VolumeWork::Revert { .. } => (vec![place], None),
             // Removing a backup does not touch the disk, but still needs the disk's datastore, on
             // which the volume's jobs are serialized.
@@ -244,7 +248,8 @@ impl<'a> HostRequirements<'a> {
             VolumeWork::Move { to } => (vec![place, *to], None),
             VolumeWork::Clear { datastore, end: _ } => (vec![*datastore], None),
         };
-        HostRequirements { datastores, store }
+        let replaces = matches!(work, VolumeWork::Restore { .. } | VolumeWork::BringBack { .. });
+        HostRequirements { datastores, store, replaces }
     }
 
     /// Returns the host requirements for a cancelled job. Any host that reaches the disk can
@@ -253,6 +258,7 @@ impl<'a> HostRequirements<'a> {
         HostRequirements {
             datastores: self.datastores.iter().copied().take(1).collect(),
             store: None,
+            replaces: false,
         }
     }
 
@@ -273,10 +279,16 @@ impl<'a> HostRequirements<'a> {
         if let Some(host) = previous_host.and_then(|id| fleet.host(id)).filter(qualifies) {
             return Some(host.id);
         }
-        let hosts: Vec<HostId> = match self.datastores.first() {
+        let mut hosts: Vec<HostId> = match self.datastores.first() {
             Some(first) => fleet.hosts_at(*first).filter(qualifies).map(|host| host.id).collect(),
             None => fleet.hosts().filter(qualifies).map(|host| host.id).collect(),
         };
+        let keeps = |id: &HostId| {
+            fleet.host(*id).is_some_and(|it| it.facts.labels.contains_key(KEEPS_DISKS_LABEL))
+        };
+        if self.replaces && hosts.iter().any(keeps) {
+            hosts.retain(keeps);
+        }
         let number: usize = volume.as_bytes().iter().map(|byte| usize::from(*byte)).sum();
         hosts.get(number.checked_rem(hosts.len())?).copied()
     }
@@ -292,6 +304,7 @@ fn needs_slot(order: &JobOrder) -> bool {
         | VolumeWork::Move { .. } => !order.cancelled,
         VolumeWork::Snapshot { .. }
         | VolumeWork::DropSnapshot { .. }
+        | VolumeWork::BringBack { .. }
         | VolumeWork::Revert { .. }
         | VolumeWork::Clear { .. }
         | VolumeWork::DropBackup { .. } => false,

@@ -105,7 +105,9 @@ fn due(
             && !failed_recently(volume, now)
             && waits_longer
         {
-            let work = work(schedule, name_at(name, now));
+            let record = berth_model::Record::VolumeSchedule(volume.endpoint(), name.to_owned());
+            let keep = if fleet.hold_on(&record).is_some() { 0 } else { schedule.keep };
+            let work = work(&VolumeSchedule { keep, ..schedule.clone() }, name_at(name, now));
             if is_possible(fleet, volume, &work) {
                 due.insert(volume.id, (attempt_at, name, work));
             }

@@ -76,7 +76,8 @@ pub async fn create(context: &Context, view: &View, new: NewNetwork) -> Result<(
 
 /// Whether a service or a container, running or not, is attached to the network.
 pub fn is_used(fleet: &Fleet, id: NetworkId) -> bool {
-    fleet.services_on(id).next().is_some() || fleet.network_users(id).next().is_some()
+    fleet.network_users(id).next().is_some()
+        || fleet.network(id).is_some_and(|it| fleet.service_using_network(it).is_some())
 }
 
 /// Removes a network. Container networks are refused, because operators manage them.

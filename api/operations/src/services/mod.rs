@@ -76,9 +76,16 @@ pub async fn update(
     {
         return Err(refusal(Rejection::ConditionFailed { modified: service.version() }.into()));
     }
-    let PlannedService { id, spec, warnings, .. } =
+    let PlannedService { id, spec, mut warnings, .. } =
         plan::plan(context, view, Some(service), spec, Some(credentials)).await?;
     submit(context, view, UPDATE_STEP, ServiceCommand::Update { id, version, spec }).await?;
+    if context.newest().hold_on(&berth_model::Record::Service(id)).is_some() {
+        warnings.push(
+            "the spec is stored, but not rolled out: the service is held after a restore of the \
+             cell; see `berth status`"
+                .to_owned(),
+        );
+    }
     Ok(warnings)
 }
 

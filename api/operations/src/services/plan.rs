@@ -5,17 +5,16 @@
 
 use super::{check_supported, tasks, volumes};
 use crate::images::pull::{self, PullEvent};
-use crate::translate::container::request::CreateRequest;
 use crate::translate::image::reference::{self, Reference};
-use crate::translate::service::placeholders::{self, TaskNames};
+use crate::translate::name;
 use crate::translate::service::request::ServiceRequest;
+use crate::translate::service::sample::{sample_task, settings};
 use crate::translate::service::{Draft, EndpointObjects};
-use crate::translate::{fields, name};
 use crate::{Context, ErrorKind, OperationError, View, networks};
 use berth_model::image::registry::Credentials;
 use berth_model::rejection::NameKind;
-use berth_model::service::{NewTask, Service, ServiceSpec, Template};
-use berth_model::{ContainerId, ImageId, Rejection, ServiceId};
+use berth_model::service::{Service, ServiceSpec, Template};
+use berth_model::{ImageId, Rejection, ServiceId};
 use serde_json::Value;
 use std::sync::Arc;
 
@@ -68,23 +67,6 @@ pub(super) async fn plan(
     draft.warnings.extend(task.warnings);
     draft.spec.template = Arc::new(template);
     Ok(planned(id, draft, false))
-}
-
-/// Returns the names of an imaginary task. Each `number` gives another task ID.
-pub(super) fn sample_task(service: ServiceId, name: &str, slot: u32, number: u8) -> TaskNames<'_> {
-    let task = NewTask { id: ContainerId::from_bytes([number; 32]), slot, attempt: 0 };
-    TaskNames { service, service_name: name, task }
-}
-
-/// Returns the settings of one task's container.
-pub(super) fn settings(
-    template: &Template,
-    names: TaskNames<'_>,
-) -> Result<CreateRequest, OperationError> {
-    let unreadable = |_| OperationError::internal("the service's template is not JSON");
-    let mut body: Value = serde_json::from_str(&template.request).map_err(unreadable)?;
-    placeholders::expand(&mut body, names)?;
-    Ok(CreateRequest::read(fields::check_container_create(body)?)?)
 }
 
 fn planned(id: ServiceId, draft: Draft, is_image_missing: bool) -> PlannedService {

@@ -1,8 +1,8 @@
 //! The limits that disk volumes put on a service. Such a volume is attached to one container VM at a
 //! time, unless it is shared or no task writes it.
 
-use super::plan::{sample_task, settings};
 use crate::translate::service::Draft;
+use crate::translate::service::sample::{sample_task, settings};
 use crate::translate::volume::mounts::{self, VolumeMountRequest};
 use crate::translate::volume::{VolumeSettings, bind};
 use crate::volumes::create::any_default_store;

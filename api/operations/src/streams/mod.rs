@@ -157,6 +157,26 @@ impl Streams {
         Self { tls, metrics }
     }
 
+    /// Sends `request` to a node, then reassembles and decodes the chunked response.
+    pub async fn fetch<T: serde::de::DeserializeOwned>(
+        &self,
+        host: &Host,
+        request: StreamRequest,
+    ) -> Result<T, StreamError> {
+        const RESPONSE_BYTES_MAX: usize = 64 << 20;
+        let (_open, mut receiver) = self.open(host, request).await?.split();
+        let protocol_error = || StreamError::Confused(host.facts.name.clone());
+        let mut response = Vec::new();
+        while let Some(chunk) = receiver.next().await? {
+            let StreamChunk::Output { data, .. } = chunk else { return Err(protocol_error()) };
+            if response.len() + data.len() > RESPONSE_BYTES_MAX {
+                return Err(protocol_error());
+            }
+            response.extend_from_slice(&data);
+        }
+        berth_wire::codec::decode(&response, RESPONSE_BYTES_MAX).map_err(|_| protocol_error())
+    }
+
     /// Sends `request` to the node of `host`, and returns the stream once the node has accepted it.
     pub async fn open(
         &self,

@@ -231,13 +231,18 @@ impl PlannedVolume {
         if settings.name.is_none() {
             labels.insert(ANONYMOUS.to_owned(), String::new());
         }
+        let mut options = settings.options.clone();
+        if let Some(mut creation) = settings.creation.clone() {
+            creation.labels.extend(labels.clone());
+            creation.store_in(&mut options);
+        }
         let new = NewVolume {
             id: self.id,
             name: self.name.clone(),
             store: self.label.clone(),
             place,
             size: self.size,
-            options: settings.options.clone(),
+            options,
             labels,
             anonymous: self.own,
             epoch: None,

@@ -11,6 +11,7 @@
 //! mounts the volume creates its disk.
 
 pub mod create;
+pub mod owners;
 pub mod place;
 pub mod sharing;
 
@@ -39,6 +40,13 @@ pub async fn remove_anonymous(context: &Context, view: &View, spec: &ContainerSp
 /// Removes a volume as implicit clean-up. Failures are not returned, because no client requested
 /// the removal.
 pub(crate) async fn remove_unused(context: &Context, view: &View, id: VolumeId) {
+    let fleet = context.newest();
+    if fleet
+        .volume(id)
+        .is_some_and(|it| owners::VolumeOwners::of(&fleet, view.endpoint).is_used(it))
+    {
+        return;
+    }
     match remove(context, view, id).await {
         Ok(()) | Err(SubmitError::Rejected(_)) => {}
         Err(error) => tracing::warn!(%error, volume = %id, "cannot remove an unused volume"),

@@ -1,7 +1,10 @@
 //! Finds the problems that the overview lists as needing an operator's or tenant's attention.
 
 use crate::show;
+use berth_model::Record;
 use berth_model::availability::{Finding, Incident};
+use berth_model::recovery::Hold;
+use berth_model::view::HoldView;
 use berth_model::view::{AttentionView, ClusterSummaryView, ReplicasView, RollingState};
 use berth_model::{Cluster, ContainerVm, EndpointId, Rule, VmState};
 use berth_scheduler::Fleet;
@@ -30,6 +33,8 @@ pub fn of_cell(
         stopped_maintenance(fleet),
         hosts(fleet),
         datastores.collect(),
+        unscanned_datastores(fleet),
+        holds(fleet, EndpointId::SYSTEM),
         down_vms(fleet, EndpointId::SYSTEM),
         violated_rules(fleet, EndpointId::SYSTEM),
         fleet.endpoints().filter_map(|endpoint| quota(fleet, endpoint.id)).collect(),
@@ -38,6 +43,7 @@ pub fn of_cell(
 
 pub fn of_tenant(fleet: &Fleet, tenant: EndpointId) -> (Vec<AttentionView>, u64) {
     limited([
+        holds(fleet, tenant),
         down_vms(fleet, tenant),
         violated_rules(fleet, tenant),
         quota(fleet, tenant).into_iter().collect(),
@@ -102,6 +108,25 @@ fn cluster(fleet: &Fleet, summary: &ClusterSummaryView) -> Option<AttentionView>
         return None;
     };
     Some(item(critical, "cluster", &summary.name, text))
+}
+
+fn unscanned_datastores(fleet: &Fleet) -> Vec<AttentionView> {
+    let summary = "not scanned since the restore, so its newer disks are unknown; it needs an upgraded \
+                   host that can read it, or `berth datastore forget`";
+    let unscanned = fleet.datastores().filter(|it| fleet.needs_scan(it.id));
+    unscanned.map(|it| item(false, "datastore", &it.name, summary)).collect()
+}
+
+fn holds(fleet: &Fleet, owner: EndpointId) -> Vec<AttentionView> {
+    let report = |(record, view): (Record, HoldView)| {
+        let is_down = matches!(record, Record::Service(id) if fleet.ready_replicas(id) == 0)
+            || matches!(fleet.hold_on(&record), Some(Hold::OtherCopy(_)));
+        item(is_down, "hold", &view.id, view.summary)
+    };
+    let mut all: Vec<_> = crate::holds::of(fleet, owner).collect();
+    // Removed objects can be many, and must not crowd out the decisions that matter.
+    all.sort_by_key(|(record, _)| fleet.hold_on(record) == Some(&Hold::DiskMissing));
+    all.into_iter().map(report).collect()
 }
 
 fn stopped_maintenance(fleet: &Fleet) -> Vec<AttentionView> {

@@ -337,8 +337,12 @@ fn remove(plan: &mut Plan, record: &Record) -> Result<(), Problem> {
             CommandBody::SetVolumeSchedule { endpoint, name, schedule: None }
         }
         Record::Service(id) => CommandBody::Service(Box::new(ServiceCommand::Remove { id })),
-        // An apply never creates a container VM.
-        Record::ContainerVm(_) => return Ok(()),
+        // An apply never creates these.
+        Record::ContainerVm(_)
+        | Record::Cell
+        | Record::Host(_)
+        | Record::Datastore(_)
+        | Record::Volume(_) => return Ok(()),
     };
     plan.push(command)
 }

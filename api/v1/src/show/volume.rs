@@ -71,7 +71,7 @@ const fn kind(work: &VolumeWork) -> &'static str {
         VolumeWork::DropSnapshot { .. } => "drop-snapshot",
         VolumeWork::BackUp { .. } => "back-up",
         VolumeWork::Revert { .. } => "revert",
-        VolumeWork::Restore { .. } => "restore",
+        VolumeWork::Restore { .. } | VolumeWork::BringBack { .. } => "restore",
         VolumeWork::Verify { .. } => "verify",
         VolumeWork::Move { .. } => "move",
         VolumeWork::Clear { .. } => "clear",

@@ -11,18 +11,15 @@ use crate::request::{WriteRequest, newest, reading, write_response};
 use crate::{Api, lookup, show};
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
-use berth_api_operations::streams::{StreamChunk, StreamError};
+use berth_api_operations::streams::StreamError;
 use berth_model::command::{CommandBody, NewVolume};
 use berth_model::stream::{StreamRequest, VolumeStreamRequest};
 use berth_model::view::{ListView, VolumeAdoption};
 use berth_model::volume::StorePlace;
 use berth_model::{Datastore, EndpointId, Host, HostState, Volume, VolumePlace};
 use berth_scheduler::Fleet;
-use berth_wire::codec;
-use serde::de::DeserializeOwned;
 
-/// Maximum size in bytes of a node's list of the volumes in one datastore folder.
-const RESPONSE_BYTES_MAX: usize = 64 << 20;
+use serde::de::DeserializeOwned;
 
 pub async fn adopt(call: Call) -> Result<HttpResponse, Problem> {
     let write = WriteRequest::read(&call);
@@ -166,17 +163,7 @@ pub async fn ask<T: DeserializeOwned>(
     host: &Host,
     request: StreamRequest,
 ) -> Result<T, StreamError> {
-    let (_open, mut receiver) = api.operations.streams.open(host, request).await?.split();
-    let protocol_error = || StreamError::Confused(host.facts.name.clone());
-    let mut response = Vec::new();
-    while let Some(chunk) = receiver.next().await? {
-        let StreamChunk::Output { data, .. } = chunk else { return Err(protocol_error()) };
-        if response.len() + data.len() > RESPONSE_BYTES_MAX {
-            return Err(protocol_error());
-        }
-        response.extend_from_slice(&data);
-    }
-    codec::decode(&response, RESPONSE_BYTES_MAX).map_err(|_| protocol_error())
+    api.operations.streams.fetch(host, request).await
 }
 
 #[cfg(test)]

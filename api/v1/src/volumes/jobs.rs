@@ -226,6 +226,7 @@ fn check_feasible(fleet: &Fleet, volume: &Volume, work: &VolumeWork) -> Result<(
         VolumeWork::Snapshot { .. }
         | VolumeWork::DropSnapshot { .. }
         | VolumeWork::Revert { .. }
+        | VolumeWork::BringBack { .. }
         | VolumeWork::Clear { .. } => Ok(()),
     }
 }

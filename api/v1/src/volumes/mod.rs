@@ -20,6 +20,7 @@ use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
 use berth_api_operations::access::RequiredAccess;
 use berth_api_operations::translate::volume::CAPACITY_LABEL;
+use berth_api_operations::volumes::owners::VolumeOwners;
 use berth_model::command::CommandBody;
 use berth_model::event::Subject;
 use berth_model::view::{ListView, VolumeAdoption, VolumeChange, VolumeView};
@@ -257,6 +258,7 @@ async fn forget(call: Call) -> Result<HttpResponse, Problem> {
         return Ok(HttpResponse::NoContent().finish());
     };
     let (id, owner) = (volume.id, volume.endpoint());
+    VolumeOwners::of(&reading.fleet, owner).check_forgettable(volume)?;
     let remove = CommandBody::RemoveVolume { id, keep: true };
     write.submit(&call.api, owner, "forget volume", remove).await?;
     Ok(HttpResponse::NoContent().finish())

@@ -122,7 +122,14 @@ fn create(pod: &Create) -> Result<()> {
     let (address, free_port) = probe(pod, image)?;
     let is_new = docker::run(["volume", "inspect", &volume]).is_err();
     if is_new {
-        docker::run(["volume", "create", &format!("--opt=Capacity={}", pod.capacity), &volume])?;
+        let label = format!("--label={}={name}", berth_model::pod::POD_LABEL);
+        docker::run([
+            "volume",
+            "create",
+            &label,
+            &format!("--opt=Capacity={}", pod.capacity),
+            &volume,
+        ])?;
     }
     let port = pod.port.unwrap_or(free_port);
     if let Err(error) = start(pod, image, &address, port) {

@@ -3,6 +3,7 @@
 //! when to use each.
 
 use super::backup;
+use crate::daemon::founding::{self, Permit};
 use crate::verbs::output;
 use anyhow::{Context, Result, bail};
 use berth_cli_base::clock;
@@ -48,6 +49,9 @@ pub struct RecoverArguments {
     /// Confirm that you accept the loss of writes.
     #[arg(long)]
     i_know_that_writes_may_be_lost: bool,
+    /// No replica and no backup survives: let the scheduler create an empty cell, which the hosts follow.
+    #[arg(long)]
+    without_backup: bool,
 }
 
 pub fn restore(arguments: RestoreArguments) -> Result<()> {
@@ -62,13 +66,23 @@ pub fn restore(arguments: RestoreArguments) -> Result<()> {
 }
 
 pub fn recover(arguments: RecoverArguments) -> Result<()> {
-    let RecoverArguments { data, i_know_that_writes_may_be_lost: is_confirmed } = arguments;
+    let RecoverArguments { data, i_know_that_writes_may_be_lost: is_confirmed, without_backup } =
+        arguments;
     if !is_confirmed {
         bail!(
             "nothing was changed: recovery loses the writes that had not reached this replica, and \
              must not be used while a majority of replicas survives; read \
              docs/disaster-recovery.md, then \
              pass --i-know-that-writes-may-be-lost"
+        );
+    }
+    if without_backup {
+        if founding::has_log(&data)? {
+            bail!("nothing was changed: {} has a log; leave out --without-backup", data.display());
+        }
+        Permit::Replace.grant(&data, "")?;
+        return output::line(
+            "start this scheduler, which creates an empty cell; add the others as new replicas",
         );
     }
     let restored = restore::recover(&data, clock::wall())

@@ -101,6 +101,7 @@ pub enum HostVerb {
         #[command(flatten)]
         connection: Connection,
     },
+    Rejoin(crate::verbs::cell::rejoin::Arguments),
     /// Stop waiting for a lost host to report its VMs after a restore.
     ///
     /// `berth get cell` lists the hosts that have not reported yet.
@@ -261,6 +262,7 @@ pub async fn host(verb: HostVerb) -> Result<()> {
                 .with_context(|| format!("`{host}` was not deleted"))?;
             output::line(&format!("{host} deleted"))
         }
+        HostVerb::Rejoin(arguments) => crate::verbs::cell::rejoin::run(arguments).await,
         HostVerb::GiveUp { host, connection } => {
             let response = connection.client()?.give_up_host(&host, &OPTIONS).await;
             let view = with_host_reasons(response)

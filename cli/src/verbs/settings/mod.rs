@@ -7,12 +7,12 @@ mod tests;
 
 use super::connection::Connection;
 use super::output::{self, Format};
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Result, anyhow};
 use berth_client::WriteOptions;
 use berth_client::view::ApplyView;
 use input::Input;
 use serde_json::Value;
-use serde_yaml_ng::Mapping;
+
 use std::path::PathBuf;
 
 /// Each kind of object in a file, with the name of its list in the API.
@@ -104,14 +104,7 @@ fn render(settings: &Value, format: Format) -> Result<String> {
         for object in settings[list].as_array().into_iter().flatten() {
             let mut members: Vec<_> = object.as_object().into_iter().flatten().collect();
             members.sort_by_key(|(name, _)| (*name != "name", *name != "endpoint"));
-            // A `Mapping` keeps the order of insertion.
-            let mut mapping = Mapping::new();
-            mapping.insert("kind".into(), kind.into());
-            for (name, value) in members {
-                let value = serde_yaml_ng::to_value(value).context("cannot format the settings")?;
-                mapping.insert(name.as_str().into(), value);
-            }
-            objects.push(mapping);
+            objects.push(Object { kind: kind.into(), members });
         }
     }
     if format == Format::Json {
@@ -119,4 +112,17 @@ fn render(settings: &Value, format: Format) -> Result<String> {
     }
     let documents = objects.iter().map(|object| output::serialize(Format::Yaml, object));
     Ok(documents.collect::<Result<Vec<_>>>()?.join("---\n"))
+}
+
+/// An object whose members keep their order.
+struct Object<'a> {
+    kind: Value,
+    members: Vec<(&'a String, &'a Value)>,
+}
+
+impl serde::Serialize for Object<'_> {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let members = self.members.iter().map(|(name, value)| (name.as_str(), *value));
+        serializer.collect_map([("kind", &self.kind)].into_iter().chain(members))
+    }
 }

@@ -5,7 +5,8 @@
 
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
-use std::cell::Cell;
+use serde_saphyr::{DuplicateKeyPolicy, MergeKeyPolicy, NonFiniteFloatPolicy};
+use std::cell::{Cell, RefCell};
 use std::fmt;
 
 /// Limit on the size of the parsed input, which YAML aliases can multiply.
@@ -75,22 +76,83 @@ fn documents(
     budget: &Cell<usize>,
     target: Option<&str>,
 ) -> Result<Vec<Value>, SyntaxError> {
-    let node = |index: usize| Node { path: index.to_string(), target, budget };
     // The YAML parser rejects some JSON, such as escaped surrogate pairs.
     if serde_json::from_str::<IgnoredAny>(text).is_ok() {
-        let value = node(0).deserialize(&mut serde_json::Deserializer::from_str(text));
+        let node = Node { path: 0.to_string(), target, budget };
+        let value = node.deserialize(&mut serde_json::Deserializer::from_str(text));
         let value = value
             .map_err(|error| SyntaxError { line: Some(error.line()), message: error.to_string() });
         return Ok(vec![value?]);
     }
-    let all = serde_yaml_ng::Deserializer::from_str(text).enumerate();
-    let values: Result<Vec<Value>, serde_yaml_ng::Error> =
-        all.map(|(index, document)| node(index).deserialize(document)).collect();
-    values.map_err(|error| {
-        let line = error.location().map(|location| location.line());
+    STREAM.set(Stream { next: 0, target: target.map(str::to_owned), budget: budget.clone() });
+    let all: Result<Vec<Document>, _> =
+        serde_saphyr::from_str_multiple_with_options(text, options());
+    let stream = STREAM.take();
+    budget.set(stream.budget.get());
+    all.map(|all| all.into_iter().map(|document| document.0).collect()).map_err(|error| {
+        let location = error.location().or_else(|| start_of(text, stream.next.checked_sub(1)?));
+        let line = location.and_then(|location| usize::try_from(location.line()).ok());
         let source = line.and_then(|line| text.lines().nth(line.saturating_sub(1)));
         SyntaxError { line, message: format!("{error}{}", hint(source.unwrap_or_default())) }
     })
+}
+
+/// Returns the start of a document. The parser gives no location for an error in its root value.
+fn start_of(text: &str, document: usize) -> Option<serde_saphyr::Location> {
+    let roots: Vec<serde_saphyr::Spanned<IgnoredAny>> =
+        serde_saphyr::from_str_multiple_with_options(text, options()).ok()?;
+    Some(roots.get(document)?.referenced)
+}
+
+/// Scalars follow YAML 1.2. [`Node`] handles repeated keys, merge keys and the size limit.
+fn options() -> serde_saphyr::Options {
+    serde_saphyr::options! {
+        strict_booleans: true,
+        leading_zero_numbers_as_strings: true,
+        allow_numeric_underscores: false,
+        lowercase_radix_prefixes_only: true,
+        null_as_string: true,
+        ignore_binary_tag_for_string: true,
+        reject_unsupported_tags: true,
+        non_finite_float_policy: NonFiniteFloatPolicy::Reject,
+        duplicate_keys: DuplicateKeyPolicy::PassThrough,
+        merge_keys: MergeKeyPolicy::AsOrdinary,
+        skip_null_documents: false,
+        with_snippet: false,
+        budget: serde_saphyr::budget! {
+            max_documents: EXPANDED_MAX,
+            max_events: EXPANDED_MAX,
+            max_nodes: EXPANDED_MAX,
+            max_aliases: EXPANDED_MAX,
+            max_anchors: EXPANDED_MAX,
+            enforce_alias_anchor_ratio: false,
+        },
+    }
+}
+
+/// The state of the YAML text that is being parsed.
+#[derive(Default)]
+struct Stream {
+    next: usize,
+    target: Option<String>,
+    budget: Cell<usize>,
+}
+
+thread_local! {
+    /// The parser takes no seed for a text with several documents.
+    static STREAM: RefCell<Stream> = RefCell::default();
+}
+
+struct Document(Value);
+
+impl<'de> serde::Deserialize<'de> for Document {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Document, D::Error> {
+        STREAM.with_borrow_mut(|Stream { next, target, budget }| {
+            let node = Node { path: next.to_string(), target: target.as_deref(), budget };
+            *next += 1;
+            node.deserialize(deserializer).map(Document)
+        })
+    }
 }
 
 /// Names a likely cause of a syntax error in this line.

@@ -107,3 +107,21 @@ fn exported_text_reads_back_unchanged() {
         assert_eq!(read(render(&settings, format).unwrap()).unwrap().body(), settings);
     }
 }
+
+#[test]
+fn export_quotes_strings_that_yaml_1_1_reads_as_other_types() {
+    for text in ["no", "On", "y", "22:22", "1:30.5", "0755", "1_000", "2027-01-01", "~", "=", "<<"]
+    {
+        let yaml = render(&json!({"rules": [{"name": text}]}), Format::Yaml).unwrap();
+        assert_eq!(yaml.replace('\'', "\""), format!("kind: rule\nname: \"{text}\"\n"));
+    }
+}
+
+#[test]
+fn plain_scalars_follow_yaml_1_2() {
+    let body = read("kind: rule\nname: no\n1: [on, 22:22, 0755, 1_000, 0x10, True, ~, 1.5]")
+        .unwrap()
+        .body();
+    let values = json!(["on", "22:22", "0755", "1_000", 16, true, null, 1.5]);
+    assert_eq!(body, json!({"rules": [{"name": "no", "1": values}]}));
+}

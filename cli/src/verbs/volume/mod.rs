@@ -3,6 +3,7 @@
 
 pub mod jobs;
 mod labels;
+pub mod replaced;
 mod schedules;
 pub mod stores;
 

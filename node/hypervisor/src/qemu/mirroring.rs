@@ -122,6 +122,8 @@ pub async fn is_active(monitor: &Monitor) -> Result<bool, MonitorError> {
 /// Cancels all mirror jobs and removes their nodes, including jobs started by a previous node
 /// process.
 pub async fn end(monitor: &Monitor) -> Result<(), MonitorError> {
+    // Wait for a job that is still starting.
+    drop(monitor.lock_run_state().await);
     finish(monitor, true).await?;
     for name in block_node::all_named(monitor, MIRROR_PREFIX).await? {
         block_node::end(monitor, &name).await?;

@@ -44,6 +44,7 @@ mod disk_copies;
 mod host_cpu;
 mod jail;
 mod kernel_image;
+pub mod known_bugs;
 mod migration;
 mod mirror_job;
 mod mirroring;
@@ -65,6 +66,7 @@ mod tsc;
 mod vhost;
 mod volumes;
 
+pub use disk_copies::overwrite_from_raw;
 pub use host_cpu::kvm_protections;
 pub use jail::check as check_jail;
 pub use nfs::check_writes;
@@ -81,6 +83,7 @@ use super::{
 };
 use berth_model::cluster::cpu::{AUTO, CpuLevel};
 use berth_model::cluster::host::Accelerator;
+use berth_model::replaced_disk::HAS_DELTA_LABEL;
 use berth_model::{Bytes, Shares};
 use berth_node_base::syslog::SyslogOptions;
 use clones::Clones;
@@ -330,6 +333,9 @@ impl Hypervisor for Qemu {
         }
         require_base(plan).await?;
         let makers = self.options.disk_tools();
+        if plan.spec.labels.contains_key(HAS_DELTA_LABEL) && !delta::exists(&plan.delta).await? {
+            return Err(LaunchError::DeltaMissing(plan.delta.clone()));
+        }
         volumes::make(&makers, &plan.volumes).await?;
         delta::make(&makers, &plan.datastore, &plan.delta, plan.delta_size).await
     }

@@ -169,12 +169,9 @@ impl OpenDisk for QemuDisk {
             // everything. `sync=full` would first zero the target, which blocks guest writes. After
             // zeroing, QEMU 7.2 also forgets the guest writes in flight, and may overwrite them in
             // the target with older data.
-            let arguments = json!({
-                "job-id": self.serial, "device": node.name, "target": copy, "sync": "top",
-                "copy-mode": "write-blocking", "auto-dismiss": false,
-                "speed": options.bandwidth.map_or(0, |limit| limit.0),
-            });
-            self.monitor.execute(MIRROR, arguments).await
+            let speed = options.bandwidth.map_or(0, |limit| limit.0);
+            let arguments = json!({ "device": node.name, "target": copy, "speed": speed });
+            super::mirror_job::start(&self.monitor, &self.serial, arguments).await
         };
         begin.await.map_err(LaunchError::Monitor)?;
         loop {
@@ -218,6 +215,8 @@ impl OpenDisk for QemuDisk {
         if let DiskOwnerProcess::Daemon(_) = self.process {
             return Ok(());
         }
+        // Wait for a job that is still starting.
+        drop(self.monitor.lock_run_state().await);
         if let Some(mirror) = MirrorJob::find(&self.monitor, &self.serial).await? {
             match mirror.state {
                 MirrorState::Over { .. } => {}
@@ -248,6 +247,13 @@ impl OpenDisk for QemuDisk {
         // the mirror job failed to start.
         crate::disk_links::mirror_ends(&self.run_directory, &self.serial, false);
         let other = self.node().await?.copy(&self.serial);
+        // A node that died while it started a job leaves only the target and a paused guest.
+        if !with_copy
+            && self.monitor.status().await? == "paused"
+            && BlockNode::of_copy(&self.monitor, &other).await.is_ok()
+        {
+            self.monitor.execute("cont", Value::Null).await?;
+        }
         block_node::end(&self.monitor, &other).await?;
         self.release().await
     }

@@ -98,6 +98,7 @@ pub struct Monitor {
     halted_at: watch::Receiver<Timestamp>,
     failed_disks: watch::Receiver<BTreeSet<String>>,
     response_timeout: Duration,
+    run_state: std::sync::Arc<tokio::sync::Mutex<()>>,
 }
 
 /// QEMU's `SHUTDOWN` event, which reports whether the guest initiated the shutdown.
@@ -139,12 +140,29 @@ impl Monitor {
             (inbox.halted_at.subscribe(), inbox.failed_disks.subscribe());
         tokio::spawn(serve(lines, write, requests, inbox));
         let response_timeout = RESPONSE_TIMEOUT.max(limit / 2);
-        Ok(Monitor { commands, shutdown, migration, halted_at, failed_disks, response_timeout })
+        Ok(Monitor {
+            commands,
+            shutdown,
+            migration,
+            halted_at,
+            failed_disks,
+            response_timeout,
+            run_state: Default::default(),
+        })
     }
 
     /// Executes one command.
     pub async fn execute(&self, command: &str, arguments: Value) -> QmpResponse {
+        let _lock = match command {
+            "stop" | "cont" => Some(self.run_state.lock().await),
+            _ => None,
+        };
         self.execute_command(QmpCommand::new(command, arguments)).await
+    }
+
+    /// Makes `stop` and `cont` wait in [`Self::execute`]. The holder sends its own with [`Self::execute_all`].
+    pub async fn lock_run_state(&self) -> tokio::sync::OwnedMutexGuard<()> {
+        self.run_state.clone().lock_owned().await
     }
 
     /// Passes `file` to QEMU for the block node `node`, and returns the path by which QEMU opens

@@ -7,10 +7,10 @@
 mod source;
 mod target;
 
-use super::volume_jobs::blocking;
 use super::{StreamContext, StreamEnd, close, reachable_datastore, refuse, send};
 use crate::vm::copy_markers::DELTA_FILE;
 use crate::vm::migration::files::next_chunk;
+use crate::volumes::blocking;
 use berth_model::disk_copy::{DiskCopy, FileChunk, StoredDisk};
 use berth_model::stream::{FromNode, MESSAGE_MAX, OutputStream, StreamRefusal, ToNode};
 use berth_model::{Bytes, VolumePlace};

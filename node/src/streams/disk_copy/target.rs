@@ -51,7 +51,8 @@ impl Target {
                 return Ok(None);
             }
             return Err(io::Error::other(format!(
-                "{} already holds a disk; delete it",
+                "{} already holds a disk, which may be the newer one; compare the two, and move the wrong \
+                 one off its datastore",
                 directory.display()
             )));
         }

@@ -4,21 +4,13 @@
 //! is incremental if the bitmap is valid and the earlier backup still exists. Otherwise it is a
 //! full backup, and its note gives the reason.
 
-use super::{
-    CANCELLED, JobNote, TOO_LATE, VolumeJobError, VolumeJobRunner, blocking, failed, reverting,
-};
+use super::{CANCELLED, JobNote, VolumeJobError, VolumeJobRunner, failed};
 use crate::volumes::backups::BackupStore;
-use crate::volumes::{begin, remove_files};
 use berth_model::volume::{MANUAL, series};
 use berth_model::{Bytes, Timestamp};
 use berth_node_base::error_chain::with_causes;
-use berth_node_base::files::sync_directory;
-use berth_node_hypervisor::qemu::from_raw;
 use berth_node_hypervisor::{OpenDisk, PIECE};
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io;
-use std::path::Path;
 
 impl VolumeJobRunner<'_> {
     pub(super) async fn back_up(
@@ -115,43 +107,6 @@ impl VolumeJobRunner<'_> {
         Ok((None, format!("a full backup, because {store} has no backup to base it on")))
     }
 
-    pub(super) async fn restore(&self, store: &str, backup: &str) -> JobNote {
-        let disk = self.disk(true)?;
-        let [raw, converted_path] =
-            [".restore.raw", ".restore.qcow2"].map(|name| disk.directory.join(name));
-        let (directory, home) = (disk.directory.clone(), disk.directory.clone());
-        let remove_temporary_files = move || remove_drafts(&directory);
-        blocking(remove_temporary_files.clone()).await.map_err(failed)?;
-        if self.cancelled {
-            return Err(VolumeJobError::Failed(TOO_LATE.to_owned()));
-        }
-        let (backups, path) = (self.context.backups.get(store)?, disk.path());
-        blocking(move || begin(&disk)).await.map_err(failed)?;
-        let load = async {
-            backups.load(self.volume, backup, &raw, self.client).await?;
-            let converted = from_raw(&self.context.image_tool, &raw, &converted_path).await;
-            converted.map_err(|error| with_causes(&error))
-        };
-        let loaded = self.client.until_disconnected(load).await;
-        let placed = match loaded {
-            Ok(()) => {
-                let place = move || {
-                    File::open(&converted_path)?.sync_all()?;
-                    fs::rename(&converted_path, &path)?;
-                    sync_directory(&home)?;
-                    // The restore has replaced any partially reverted disk, so clear the revert
-                    // marker.
-                    reverting::end(&home)
-                };
-                blocking(place).await.map_err(failed)
-            }
-            Err(why) => Err(why.into()),
-        };
-        // The next attempt removes any temporary files that remain.
-        let _ = blocking(remove_temporary_files).await;
-        placed.map(|()| String::new())
-    }
-
     pub(super) async fn verify(&self, store: &str, backup: &str) -> JobNote {
         if self.cancelled {
             return Err(VolumeJobError::Failed(CANCELLED.to_owned()));
@@ -187,11 +142,4 @@ fn unreadable(backup: &str, error: &str) -> String {
 
 fn bitmap_of(store: &str, backup: &str) -> String {
     format!("{store}/{backup}")
-}
-
-/// Removes the temporary files of an interrupted restore, which may be as large as the disk. That
-/// includes the variants with an extra leading dot, which external tools create.
-fn remove_drafts(directory: &Path) -> io::Result<()> {
-    let drafts = [".restore.", "..restore."];
-    remove_files(directory, |name| drafts.iter().any(|draft| name.starts_with(draft)))
 }

@@ -6,8 +6,8 @@
 //!                                           └────► BackupStore
 //! ```
 //!
-//! `backup_jobs` has the jobs that need a backup store, `reverting` has reverts, and `moving` has
-//! moves.
+//! `backup_jobs` has the jobs on backups, `restoring` has restores, `reverting` has reverts, and
+//! `moving` has moves.
 //!
 //! Guarantees:
 //! - A job can be interrupted after any step and retried on any host.
@@ -20,6 +20,7 @@
 mod backup_jobs;
 pub(super) mod moving;
 mod report;
+mod restoring;
 mod reverting;
 
 use crate::volumes::job_client::JobClient;
@@ -29,6 +30,7 @@ pub use report::retain_storable as keep_known;
 
 use crate::streams::{self, StreamContext};
 use crate::vm::{VmHandle, VmPhase};
+use crate::volumes::blocking;
 use crate::volumes::job_lock::VolumeJobLock;
 use crate::volumes::markers::{self, refuse_partial_revert};
 use crate::volumes::{delete, refuse_later_epoch};
@@ -146,7 +148,8 @@ impl VolumeJobRunner<'_> {
             Ok(locks) => locks,
             Err(error) => return (Err(error), None),
         };
-        let result = self.execute().await;
+        // Unoptimised builds copy a future at each level of calls, which would overflow the stack.
+        let result = Box::pin(self.execute()).await;
         let end = move || {
             locks.into_iter().for_each(VolumeJobLock::end);
             Ok(())
@@ -176,6 +179,7 @@ impl VolumeJobRunner<'_> {
             | VolumeWork::BackUp { .. }
             | VolumeWork::Revert { .. }
             | VolumeWork::Restore { .. }
+            | VolumeWork::BringBack { .. }
             | VolumeWork::DropBackup { .. } => home.into_iter().collect(),
         };
         let deadline = Instant::now() + DISK_TIMEOUT;
@@ -232,12 +236,10 @@ impl VolumeJobRunner<'_> {
                 }
             }
             VolumeWork::Restore { store, backup } => {
-                // Keep an existing disk open until the restore ends, so that no other process can
-                // open it.
-                let work = async |_: Option<&dyn OpenDisk>| self.restore(store, backup).await;
-                let (done, before) = self.with_disk(&[true], work).await;
-                let snapshots = if done.is_ok() { Some(Vec::new()) } else { before };
-                (done, snapshots)
+                self.replace_disk(Box::pin(self.restore(store, backup))).await
+            }
+            VolumeWork::BringBack { replaced_at } => {
+                self.replace_disk(Box::pin(self.bring_back(*replaced_at))).await
             }
             VolumeWork::Move { to } => {
                 let work =
@@ -318,7 +320,10 @@ impl VolumeJobRunner<'_> {
     async fn has_disk(&self) -> Result<bool, VolumeJobError> {
         let (home, epoch) = (self.home()?, self.volume.epoch);
         let move_target = if let VolumeWork::Move { to } = self.work { Some(*to) } else { None };
-        let repairs = matches!(self.work, VolumeWork::Revert { .. } | VolumeWork::Restore { .. });
+        let repairs = matches!(
+            self.work,
+            VolumeWork::Revert { .. } | VolumeWork::Restore { .. } | VolumeWork::BringBack { .. }
+        );
         let check = move || {
             refuse_later_epoch(&home, epoch)?;
             if !repairs {
@@ -482,11 +487,4 @@ impl VolumeJobRunner<'_> {
         blocking(clear).await.map_err(failed)?;
         Ok(String::new())
     }
-}
-
-/// Runs `work` on the blocking thread pool, off the streams' thread.
-pub(crate) async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> io::Result<T> {
-    tokio::task::spawn_blocking(work).await.unwrap_or_else(|panic| Err(io::Error::other(panic)))
 }

@@ -154,7 +154,11 @@ async fn copy_disk(
 }
 
 /// Copies a file, skipping holes.
-async fn copy_file(from: PathBuf, to: PathBuf, client: &JobClient) -> Result<(), String> {
+pub(super) async fn copy_file(
+    from: PathBuf,
+    to: PathBuf,
+    client: &JobClient,
+) -> Result<(), String> {
     let destination = to.display().to_string();
     let failed = |error: io::Error| format!("cannot copy the disk to {destination}: {error}");
     let open = move || {

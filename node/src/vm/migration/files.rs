@@ -126,7 +126,15 @@ pub(crate) fn list(directory: &Path) -> io::Result<Vec<String>> {
 
 /// Removes the files that an unfinished storage migration may have left in a container's directory.
 /// Keeps the symlinks that record migration outcomes. Blocks.
-pub(super) fn remove_leftovers(directory: &Path) -> io::Result<()> {
+pub(super) fn remove_leftovers(
+    directory: &Path,
+    container: berth_model::ContainerId,
+) -> io::Result<()> {
+    // The cell clears the copies of its own migrations, so it does not know this disk.
+    if directory.join(crate::vm::copy_markers::DELTA_FILE).try_exists()? {
+        crate::replaced_disks::keep_delta(directory, container)?;
+        return fs::create_dir(directory);
+    }
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
         if entry.file_type()?.is_file() {

@@ -166,7 +166,8 @@ impl StorageReceiver {
     ) -> Result<(), MigrationError> {
         if self.copies.delta.is_some() {
             let directory = self.settings.directory.clone();
-            off_thread(move || files::remove_leftovers(&directory))
+            let container = self.settings.container;
+            off_thread(move || files::remove_leftovers(&directory, container))
                 .await
                 .map_err(MigrationError::from_target_write)?;
         }

@@ -120,6 +120,10 @@ impl Fleet {
         let operator = |exists: bool| exists.then_some(EndpointId::SYSTEM);
         let owner = match record {
             Record::Cluster(id) => operator(self.cluster(*id).is_some()),
+            Record::Cell => operator(self.cell.is_some()),
+            Record::Host(id) => operator(self.host(*id).is_some()),
+            Record::Datastore(id) => operator(self.datastore(*id).is_some()),
+            Record::Volume(id) => self.volume(*id).map(|volume| volume.endpoint()),
             Record::Endpoint(id) => operator(self.endpoint(*id).is_some()),
             Record::ContainerVm(id) => self.container(*id).map(ContainerVm::endpoint),
             Record::Rule(id) => self.rule(*id).map(|rule| rule.meta.endpoint),
@@ -138,6 +142,10 @@ impl Fleet {
         Err(match record {
             Record::Cluster(id) => Rejection::NoSuchCluster(id.to_string()),
             Record::Endpoint(_) => Rejection::NoSuchEndpoint,
+            Record::Cell => Rejection::NotBootstrapped,
+            Record::Host(_) => Rejection::NoSuchHost,
+            Record::Datastore(id) => Rejection::NoSuchDatastore(*id),
+            Record::Volume(id) => Rejection::NoSuchVolume(*id),
             Record::ContainerVm(id) => Rejection::NoSuchContainer(*id),
             Record::Rule(id) => Rejection::NoSuchRule(*id),
             Record::Network(id) => Rejection::NoSuchNetwork(id.to_string()),

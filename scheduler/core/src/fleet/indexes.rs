@@ -15,6 +15,7 @@ use super::network::neighbours::has_same_entries;
 use super::network::ports::{PublishedPorts, ServingClusters};
 use super::rules::{HostPosition, Levels, RuleMatch};
 use super::{Fleet, ServiceIndex, hash};
+use berth_model::DatastoreFault;
 use berth_model::network::{HostAddresses, Neighbour};
 use berth_model::{
     Bytes, ClusterId, ContainerId, ContainerVm, DatastoreId, EndpointId, Host, HostAllocations,
@@ -32,6 +33,8 @@ pub(super) type QueuePosition = (i32, u64, ContainerId);
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Indexes {
+    /// The hosts that last reported a configured datastore as unusable, by the datastore's name.
+    pub datastore_faults: OrdMap<String, OrdSet<HostId>>,
     /// Reservations that have an expiry time, earliest first.
     pub expiries: OrdSet<(Timestamp, ReservationId)>,
     pub reservations_of: OrdSet<(EndpointId, ReservationId)>,
@@ -209,6 +212,24 @@ impl HostCounts {
 }
 
 impl Indexes {
+    pub fn add_host(&mut self, host: &Host) {
+        self.hosts.add(host);
+        for (name, _) in host.facts.datastore_faults().filter(|it| it.1 != DatastoreFault::Slow) {
+            self.datastore_faults.entry(name.to_owned()).or_default().insert(host.id);
+        }
+    }
+
+    pub fn take_host(&mut self, host: &Host) {
+        self.hosts.take(host);
+        for (name, _) in host.facts.datastore_faults() {
+            let Some(hosts) = self.datastore_faults.get_mut(name) else { continue };
+            hosts.remove(&host.id);
+            if hosts.is_empty() {
+                self.datastore_faults.remove(name);
+            }
+        }
+    }
+
     pub fn add_reservation(&mut self, held: &Reservation) {
         self.reservations_of.insert((held.meta.endpoint, held.id));
         self.reservations_on.insert((held.place.host, held.id));
@@ -413,7 +434,7 @@ impl Fleet {
             let bare = Host { held: HostAllocations::default(), row, ..host.host.clone() };
             let record = HostRecord { changed: self.index, ..HostRecord::new(bare) };
             self.hosts.insert(host.id, Arc::new(record));
-            self.indexes.hosts.add(host);
+            self.indexes.add_host(host);
             self.indexes.put_switch(host, None);
             self.indexes.host_changes.insert((self.index, host.id));
             self.levels.put(host.id, HostPosition::of(host, false));

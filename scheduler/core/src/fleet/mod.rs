@@ -39,6 +39,7 @@ mod network;
 mod projection;
 mod query;
 mod reservations;
+mod restore;
 pub mod rules;
 mod secrets;
 mod service;
@@ -307,7 +308,7 @@ impl Fleet {
             CommandBody::CreateEndpoint { id, name, defaults } => {
                 self.create_endpoint(at, id, name, defaults)
             }
-            CommandBody::HostSeen { host, facts } => self.host_seen(at, host, *facts),
+            CommandBody::HostSeen { host, facts } => self.register_host(at, host, *facts),
             CommandBody::HostSilent { host } => self.host_silent(at, host),
             CommandBody::SetMaintenance { host, maintenance } => {
                 self.set_maintenance(at, host, maintenance)
@@ -462,6 +463,7 @@ impl Fleet {
             CommandBody::UndrainCluster { cluster } => self.undrain_cluster(at, cluster),
             CommandBody::Relocate(relocation) => self.relocate(at, *relocation),
             CommandBody::Service(command) => self.apply_service(at, *command),
+            CommandBody::Recovery(command) => self.apply_recovery(at, *command),
             CommandBody::Secret(command) => self.apply_secret(at, *command),
             CommandBody::DrainHosts { hosts } => self.drain_hosts(at, &hosts),
             CommandBody::ChangeHosts { hosts, maintenance, labels } => {

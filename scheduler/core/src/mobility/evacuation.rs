@@ -75,6 +75,10 @@ pub fn plan_evacuation(
     let Some(drain) = drain.filter(|_| fleet.feature_level() >= FeatureLevel::HOST_GROUPS) else {
         return Vec::new();
     };
+    if fleet.hosts_of(cluster).any(|it| fleet.hold_on(&berth_model::Record::Host(it.id)).is_some())
+    {
+        return Vec::new();
+    }
     let is_open = |id: &ClusterId| fleet.cluster(*id).is_some_and(|it| it.drain.is_none());
     let is_private = |id: &DatastoreId| {
         fleet.clusters_at(*id).any(|it| it == cluster)

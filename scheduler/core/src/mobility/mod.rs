@@ -106,7 +106,7 @@ impl Mover {
         usage: &Usage,
         now: Timestamp,
     ) -> Vec<CommandBody> {
-        if fleet.roll_call().is_some() {
+        if fleet.roll_call().is_some() || fleet.are_moves_held() {
             return Vec::new();
         }
         self.history.update(fleet, now);
@@ -145,7 +145,9 @@ impl Mover {
         for (host, _) in fleet.drains().filter(|(_, drain)| drain.migrates()) {
             self.drain(&mut round, host);
         }
-        other_steps(self, &mut round);
+        if !fleet.are_moves_held() {
+            other_steps(self, &mut round);
+        }
         let proposals = round.proposals;
         self.history = history;
         proposals
@@ -187,7 +189,9 @@ impl Mover {
     }
 
     fn drain(&mut self, round: &mut Round<'_>, host: HostId) {
-        if !round.can_start_migration(host) {
+        if round.fleet.hold_on(&berth_model::Record::Host(host)).is_some()
+            || !round.can_start_migration(host)
+        {
             return;
         }
         for id in in_drain_order(round.fleet, host) {

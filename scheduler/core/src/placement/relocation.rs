@@ -195,8 +195,8 @@ fn store_in(fleet: &Fleet, volume: &Volume, cluster: &Cluster) -> Option<String>
     if is_reached || !is_movable(fleet, volume) {
         return None;
     }
-    let is_chosen =
-        volume.store != DEFAULT_STORE && volume.options.values().any(|it| *it == volume.store);
+    let is_chosen = volume.store != DEFAULT_STORE
+        && volume.creation().options.values().any(|it| *it == volume.store);
     if is_chosen || !fleet.is_default_store(&volume.store) {
         return Some(volume.store.clone());
     }

@@ -81,6 +81,9 @@ struct Planner<'a> {
 pub fn plan(fleet: &Fleet, id: ServiceId, now: Timestamp) -> ServicePlan {
     let service = fleet.service(id);
     let version = service.map_or(0, Service::version);
+    if fleet.hold_on(&berth_model::Record::Service(id)).is_some() {
+        return ServicePlan { version, ..ServicePlan::default() };
+    }
     let tasks: Vec<TaskVm<'_>> = fleet.tasks_of(id).filter_map(TaskVm::of).collect();
     let steps = cleanup::steps(fleet, service, &tasks, now);
     let mut plan = ServicePlan { version, steps, ..ServicePlan::default() };

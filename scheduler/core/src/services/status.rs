@@ -25,9 +25,16 @@ pub fn status(fleet: &Fleet, service: &Service) -> ServiceStatus {
     let up_to_date = required.iter().filter(is_done).count() as u32;
     let is_open = service.state().is_some_and(|state| state.is_running() || state.is_paused());
     let active = tasks.iter().filter(|it| it.is_active()).count();
-    let is_converged = up_to_date == replicas && active == replicas as usize && !is_open;
+    let is_converged = up_to_date == replicas
+        && active == replicas as usize
+        && !is_open
+        && !is_held(fleet, service);
     let problem = (!is_converged).then(|| problem(fleet, service, &tasks, required)).flatten();
     ServiceStatus { ready: fleet.ready_replicas(service.id), up_to_date, is_converged, problem }
+}
+
+fn is_held(fleet: &Fleet, service: &Service) -> bool {
+    fleet.hold_on(&berth_model::Record::Service(service.id)).is_some()
 }
 
 /// `slots` are the slots that the spec requires.
@@ -37,6 +44,9 @@ fn problem(
     tasks: &[TaskVm<'_>],
     slots: &[Slot<'_>],
 ) -> Option<String> {
+    if is_held(fleet, service) {
+        return Some("it is held after a restore of the cell; see `berth status`".to_owned());
+    }
     if let Some(rollout) = service.rollout.as_ref().filter(|it| it.state.is_paused()) {
         return Some(format!(
             "the rollout is paused because {}; update the service to resume it, or roll it back",

@@ -16,6 +16,9 @@ const REPORTS_MAX: usize = 256;
 /// Time within which every live node connects to a new leader. A node without a session dials each
 /// known scheduler about once per second, even if some schedulers never respond.
 const ROLL_CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time after which a host answers the roll call although a scan keeps failing.
+const SCAN_TIMEOUT: Duration = Duration::from_secs(120);
+const SCAN_POLL: Duration = Duration::from_millis(200);
 
 impl NodeSession {
     pub(super) fn received(&mut self, message: FromNode, context: &mut Context<Self>) {
@@ -81,6 +84,15 @@ impl NodeSession {
         if !remaining_delay.is_zero() && self.shared.published.fleet.borrow().roll_call().is_some()
         {
             context.run_later(remaining_delay, Self::report);
+            return;
+        }
+        // The roll call must not end before the disks on this host's datastores are known.
+        let fleet = self.shared.published.fleet.borrow().clone();
+        if fleet.roll_call().is_some()
+            && fleet.awaits_scan(&self.facts)
+            && clock::now() < self.opened_at + SCAN_TIMEOUT
+        {
+            context.run_later(SCAN_POLL, Self::report);
             return;
         }
         let (last, facts) = take_reports(&mut self.reports);

@@ -77,6 +77,7 @@ pub(super) struct NodeSession {
     number: u64,
     /// Time at which this scheduler became the leader.
     leader_since: Instant,
+    opened_at: Instant,
     /// The assignment that was last sent to the node.
     sent: Option<Assignment>,
     /// The network directory that was last sent to the node.
@@ -150,6 +151,7 @@ impl NodeSession {
             state: NodeSessionState::Registering,
             number: 0,
             leader_since: clock::now(),
+            opened_at: clock::now(),
             sent: None,
             directory: None,
             ranges: SentRanges::default(),

@@ -67,8 +67,12 @@ pub fn host(number: u32, layout: &Layout) -> HostFacts {
         let datastore = DatastoreFacts { name, capacity, free: capacity, class, labels };
         facts.datastores.insert(datastore_id(position), datastore);
     }
-    let labels =
-        [(FENCES_LABEL, FENCES_WEAK), (MIGRATES_LABEL, "simulated"), (VOLUMES_LABEL, KNOWN)];
+    let labels = [
+        (FENCES_LABEL, FENCES_WEAK),
+        (MIGRATES_LABEL, "simulated"),
+        (VOLUMES_LABEL, KNOWN),
+        (berth_model::recovery::KEEPS_DISKS_LABEL, KNOWN),
+    ];
     facts.labels.extend(labels.map(|(label, value)| (label.to_owned(), value.to_owned())));
     facts.supply.domain = vec![(RACK.to_owned(), format!("rack-{}", number % 2))];
     facts

@@ -49,6 +49,10 @@ pub struct Cell {
     /// Stops the leader from starting migrations on its own, while an operator applies the leader's
     /// balancing recommendations manually.
     pub is_mover_paused: bool,
+    /// The states from which the cell may be restored.
+    pub backups: Vec<Arc<Fleet>>,
+    /// A restored cell adopts what runs, whatever its limits and rules say. So its commands are not checked.
+    is_restored: bool,
     planner: Planner,
     mover: Mover,
     /// Plans that are proposed but not yet committed.
@@ -70,6 +74,8 @@ impl Cell {
             services: Services::default(),
             should_run: BTreeSet::new(),
             is_mover_paused: false,
+            backups: Vec::new(),
+            is_restored: false,
             planner: Planner::default(),
             mover: Mover::default(),
             plans: Vec::new(),
@@ -86,6 +92,7 @@ impl Cell {
             outages: self.outages.clone(),
             services: self.services.clone(),
             should_run: self.should_run.clone(),
+            backups: Vec::new(),
             planner: Planner::default(),
             mover: Mover::default(),
             plans: Vec::new(),
@@ -97,6 +104,17 @@ impl Cell {
     /// Replaces the leader. The new leader has no state except the fleet.
     pub fn elect_leader(&mut self) {
         (self.planner, self.mover, self.plans) = Default::default();
+    }
+
+    pub fn restore(&mut self, mut backup: Fleet) {
+        self.now += 2 * TICK_MS;
+        backup.upgrade_for_restore();
+        backup.start_new_incarnation(
+            backup.index() + 1,
+            backup.incarnation().next(Timestamp(self.now)),
+        );
+        (self.fleet, self.is_restored) = (Arc::new(backup), true);
+        self.elect_leader();
     }
 
     /// Returns true with this probability during the fault phase, and otherwise false.
@@ -120,6 +138,9 @@ impl Cell {
         let fleet = Arc::make_mut(&mut self.fleet);
         let answer = fleet.apply(index, Timestamp(self.now), command.clone());
         self.note(|| format!("applied: {index} {:?} -> {answer:?}", command.body));
+        if self.is_restored {
+            return Ok(answer);
+        }
         let (before, after) = (&*before, &*self.fleet);
         let step = Step { before, after, index, command: &command, answer: &answer, events: &[] };
         let broken = capacity::check(&step).or_else(|| quotas::check(&step));
@@ -139,6 +160,9 @@ impl Cell {
     pub fn tick(&mut self) -> Result<bool, Violation> {
         let index = self.fleet.index();
         self.now += TICK_MS;
+        if self.has_faults {
+            self.backups.push(Arc::clone(&self.fleet));
+        }
         self.expire()?;
         nodes::report(self)?;
         services::control(self)?;

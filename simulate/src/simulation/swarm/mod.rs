@@ -116,7 +116,9 @@ fn run_rounds(cell: &mut Cell, operator: &mut Operator, ticks: u64) -> Result<()
     if cell.features.has(Feature::Service) {
         run_services(cell, operator, 2 * ticks)?;
     }
-    cell.fleet.check_invariants()
+    cell.fleet.check_invariants()?;
+    let backups = std::mem::take(&mut cell.backups);
+    cell.pick(backups).map_or(Ok(()), |backup| properties::restore_older_backup(cell, &backup))
 }
 
 /// Runs a round with services. It has no forks, because predictions do not include the controller.

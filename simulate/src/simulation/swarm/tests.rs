@@ -6,7 +6,7 @@ use crate::simulation::tests::{STEPS, TraceBuffer, first_seed, print_uncaptured}
 use berth_wire::planted::{self, Bug};
 
 /// Each injected bug, with the prefix of the violation that it must cause.
-const PLANTED: [(Bug, &str); 8] = [
+const PLANTED: [(Bug, &str); 9] = [
     (Bug::FailoverStaysHome, "progress"),
     (Bug::HomeClusterPinned, "agreement"),
     (Bug::WhatIfIgnoresPolicy, "prediction"),
@@ -15,10 +15,11 @@ const PLANTED: [(Bug, &str); 8] = [
     (Bug::SlotUnchecked, "slots"),
     (Bug::MinimumUnchecked, "minimum"),
     (Bug::TaskNotReplaced, "convergence"),
+    (Bug::BackupTrusted, "restore"),
 ];
 /// Maximum number of seeds tried before an injected bug counts as missed.
 const SEEDS_MAX: u64 = 3000;
-const CHECKS: usize = 26;
+const CHECKS: usize = 27;
 
 #[test]
 fn swarm_seeds_pass_and_cover_every_pair_of_placement_features() {

@@ -82,6 +82,7 @@ fn host_facts(cell: &mut Cell, name: &str) -> HostFacts {
     ]);
     let labels = [
         FENCES_LABEL,
+        berth_model::recovery::KEEPS_DISKS_LABEL,
         MIGRATES_LABEL,
         NETWORKS_LABEL,
         SHARED_VOLUMES_LABEL,

@@ -3,14 +3,15 @@
 use super::routing::Stores;
 use super::{check_level, disks, store};
 use crate::image_prefetch::ImagePrefetcher;
-use crate::translate::volume::bind::{self, BoundDirectory};
+use crate::translate::volume::bind::BoundDirectory;
 use crate::translate::volume::mounts::{BindRequest, VolumeMountRequest, clean};
 use crate::{Context, OperationError, View};
 use berth_model::files::{BindSource, FileCopy, StoreRequest, TIME_ZONE_FILES, TREE};
 use berth_model::volume::Mount;
-use berth_model::{ContainerSpec, ContainerVm, VmState, Volume, VolumeId, VolumeMount};
-use berth_scheduler::Fleet;
+use berth_model::{ContainerSpec, VolumeId, VolumeMount};
 use std::collections::{BTreeMap, BTreeSet};
+
+pub use crate::volumes::owners::alias_users;
 
 /// A container's mount of a pushed path.
 pub struct Bind {
@@ -137,19 +138,6 @@ pub async fn resolve_alias(
     let (read_only, alias) =
         (request.read_only || directory.read_only, request.volume.name.clone());
     Ok(VolumeMount { read_only, copy: request.copy, alias, ..mount })
-}
-
-/// Returns the containers that mount `volume`, if it has the option `o=bind`.
-pub fn alias_users<'a>(
-    fleet: &'a Fleet,
-    volume: &'a Volume,
-) -> impl Iterator<Item = &'a ContainerVm> {
-    let containers = bind::of(&volume.options).map(|_| fleet.containers_of(volume.endpoint()));
-    let is_alias =
-        |mount| matches!(mount, Mount::Volume(it) if it.alias.as_ref() == Some(&volume.name));
-    let present =
-        containers.into_iter().flatten().filter(|vm| !matches!(vm.state, VmState::Removing { .. }));
-    present.filter(move |vm| vm.spec.mounts().any(is_alias))
 }
 
 /// Looks up each bind source in its store. A missing source that is paired with `true` is created.

@@ -3,6 +3,7 @@
 use super::routing::{Store, Stores};
 use super::{binds, existing, store, stores, volume};
 use crate::image_prefetch::ImagePrefetcher;
+use crate::volumes::owners::VolumeOwners;
 use crate::{Context, OperationError, View};
 use berth_model::files::{StoreRequest, is_within, overlap};
 use berth_model::{CommandBody, Epoch, Volume, VolumeState};
@@ -20,6 +21,7 @@ pub async fn remove(
     let (view, cell) = (context.view().await?, context.image_prefetcher());
     let stores = stores(context, existing(context, &view).await?)?;
     let parts = stores.split(&paths);
+    check_no_service(&view, &paths)?;
     check_unmounted(&cell, &view, stores.at(None), &paths).await?;
     for (disk, _) in parts.iter().filter(|(store, _)| store.directory.is_some()) {
         check_unmounted(&cell, &view, disk, &paths).await?;
@@ -36,6 +38,39 @@ pub async fn remove(
         }
     }
     remove_disks(context, &view, &stores, &paths).await
+}
+
+/// Refuses paths that a service mounts, or would after a rollback.
+fn check_no_service(view: &View, paths: &[String]) -> Result<(), OperationError> {
+    for service in view.fleet.services_of(view.endpoint) {
+        let slots = service
+            .specs()
+            .flat_map(|spec| (1..=spec.replicas.max(1)).map(move |slot| (spec, slot)));
+        let slots =
+            slots.filter(|(spec, slot)| *slot == 1 || spec.template.request.contains(".Task.Slot"));
+        let mut sources = slots.flat_map(|(spec, slot)| {
+            let mounts = crate::translate::service::sample::mounts_of(service.id, spec, slot);
+            let aliases = mounts.volumes.into_values().filter_map(|mount| {
+                let known = mount
+                    .volume
+                    .name
+                    .and_then(|name| view.fleet.volume_named(view.endpoint, &name));
+                crate::translate::volume::bind::of(
+                    known.map_or(&mount.volume.options, |it| &it.options),
+                )
+            });
+            mounts.binds.into_values().map(|it| it.source).chain(aliases.map(|it| it.source))
+        });
+        if let Some(source) = sources.find(|it| paths.iter().any(|path| overlap(path, it))) {
+            return Err(OperationError::conflict(format!(
+                "the current or previous spec of service {} mounts {}; update or remove the service \
+                 first",
+                service.name(),
+                source
+            )));
+        }
+    }
+    Ok(())
 }
 
 async fn check_unmounted(
@@ -77,6 +112,8 @@ async fn remove_disks(
             remove_if_pushed(&cell, parent, directory.to_owned(), false).await?;
         }
         let disk = view.fleet.volume(stores.at(Some(directory)).volume);
+        let disk =
+            disk.filter(|it| VolumeOwners::of(&view.fleet, view.endpoint).blocker(it).is_none());
         if let Some(disk) = disk.filter(|it| it.snapshots.is_empty() && it.backups.is_empty()) {
             let command = CommandBody::RemoveVolume { id: disk.id, keep: false };
             context.submit(view.endpoint, command).await?;

@@ -18,6 +18,7 @@ mod placement;
 mod policy;
 mod ports;
 pub mod request;
+pub(crate) mod sample;
 mod secrets;
 mod show;
 pub mod swarm;

@@ -17,7 +17,7 @@ pub struct BoundDirectory {
 
 /// Returns the directory of a volume whose options have passed [`read`].
 pub fn of(options: &BTreeMap<String, String>) -> Option<BoundDirectory> {
-    read(options).ok().flatten()
+    read(&berth_model::volume_creation::effective_options(options)).ok().flatten()
 }
 
 /// Returns `None` if the options include none of the `local` driver's.

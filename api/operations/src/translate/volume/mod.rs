@@ -7,18 +7,19 @@ pub mod mounts;
 use super::{Invalid, name};
 use berth_model::shared_volume::{SHARED_OPTION, has_shared_option};
 use berth_model::volume::{DEFAULT_STORE, default_store_of};
+use berth_model::volume_creation::{DEFAULT_DRIVER, VolumeCreation, effective_options};
 use berth_model::{Bytes, Volume};
 use serde::Deserialize;
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// Driver name reported for all volumes.
-pub const DRIVER: &str = "local";
+/// Driver name of volumes whose client named none.
+pub const DRIVER: &str = DEFAULT_DRIVER;
 /// Label that marks anonymous volumes, as in Docker Engine.
 pub const ANONYMOUS: &str = "com.docker.volume.anonymous";
 /// Label with which `docker volume create` sets the size of a new volume or resizes an existing
-/// volume. The Docker CLI has no other way to modify a volume. The label is not stored on the
-/// volume, because the next resize would make it stale.
+/// volume. The Docker CLI has no other way to modify a volume. Only the Docker API shows the
+/// label, with the value from the creation.
 pub const CAPACITY_LABEL: &str = "berth.capacity";
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
@@ -44,6 +45,8 @@ pub struct VolumeSettings {
     /// Driver options exactly as the client sent them.
     pub options: BTreeMap<String, String>,
     pub labels: BTreeMap<String, String>,
+    /// The request, if the volume's record would not show it exactly.
+    pub(crate) creation: Option<VolumeCreation>,
 }
 
 impl VolumeRequest {
@@ -62,6 +65,9 @@ impl VolumeRequest {
         let options = self.driver_opts.unwrap_or_default();
         let (store, capacity) = read_options(&options)?;
         let mut labels = self.labels.unwrap_or_default();
+        let driver = self.driver.filter(|it| !it.is_empty()).unwrap_or_else(|| DRIVER.to_owned());
+        let creation = (driver != DRIVER || labels.contains_key(CAPACITY_LABEL))
+            .then(|| VolumeCreation { driver, labels: labels.clone(), options: options.clone() });
         let label_capacity = labels.remove(CAPACITY_LABEL);
         let label_capacity =
             label_capacity.map(|text| capacity::read(CAPACITY_LABEL, &text)).transpose()?;
@@ -72,7 +78,7 @@ impl VolumeRequest {
             )));
         }
         let (capacity, grows) = (label_capacity.or(capacity), label_capacity.is_some());
-        Ok(VolumeSettings { name, store, capacity, grows, options, labels })
+        Ok(VolumeSettings { name, store, capacity, grows, options, labels, creation })
     }
 }
 
@@ -91,8 +97,9 @@ impl VolumeSettings {
     /// capacity with which the volume was created is not a conflict, even if the volume has grown
     /// since.
     pub fn contradicts(&self, volume: &Volume) -> bool {
-        let original_capacity =
-            read_options(&volume.options).ok().and_then(|(_, capacity)| capacity);
+        let original_capacity = read_options(&effective_options(&volume.options))
+            .ok()
+            .and_then(|(_, capacity)| capacity);
         let is_other_size =
             |size| !self.grows && size != volume.size && Some(size) != original_capacity;
         // A request for the store `default` also matches a volume in any cluster's default store.
@@ -109,6 +116,12 @@ impl VolumeSettings {
             || !self.store.as_ref().is_none_or(is_same_store)
             || self.capacity.is_some_and(is_other_size)
     }
+}
+
+/// Returns the labels that Docker's filters see: the current ones, and [`CAPACITY_LABEL`].
+pub fn filter_labels(volume: &Volume) -> BTreeMap<String, String> {
+    let capacity = volume.creation().labels.remove_entry(CAPACITY_LABEL);
+    capacity.into_iter().chain(volume.meta.labels.clone()).collect()
 }
 
 /// Returns the volume store and the capacity. Option names are case-insensitive.

@@ -9,6 +9,10 @@
 //! it forgets the guest's writes in flight, and may then overwrite them with older data. The first
 //! job is safe because nothing writes to its source.
 
+mod start;
+
+pub use start::start;
+
 use super::block_node::{BlockNode, MirrorJob};
 use super::qmp::{Monitor, malformed};
 use crate::{MIRROR, MonitorError};
@@ -30,6 +34,8 @@ pub async fn begin(
     target: &str,
     speed: u64,
 ) -> Result<(), MonitorError> {
+    // Refuse an unsafe QEMU before any data is copied.
+    start::needs_pause(monitor).await?;
     let name = format!("{target}-{disk}");
     let devices = monitor.execute("query-blockstats", Value::Null).await?;
     let device = find(&devices, "node-name", disk)?;
@@ -67,11 +73,8 @@ pub async fn advance(monitor: &Monitor, first: &str) -> Result<(), MonitorError>
     }
     monitor.execute("job-dismiss", json!({ "id": first })).await?;
     monitor.execute("blockdev-del", json!({ "node-name": first })).await?;
-    let job = json!({
-        "job-id": target, "device": disk, "target": target, "sync": "top",
-        "copy-mode": "write-blocking", "auto-dismiss": false, "speed": speed, "buf-size": BUFFER.0,
-    });
-    monitor.execute(MIRROR, job).await.map(drop)
+    let job = json!({ "device": disk, "target": target, "speed": speed, "buf-size": BUFFER.0 });
+    start(monitor, target, job).await
 }
 
 fn find<'a>(list: &'a Value, key: &str, name: &str) -> Result<&'a Value, MonitorError> {

@@ -57,12 +57,21 @@ impl Fleet {
         if self.next_level(replicas).is_none_or(|highest| highest < to) {
             return Err(Rejection::LevelTooLow { needed: to, level: self.feature_level });
         }
-        if self.feature_level < FeatureLevel::EXTENSIONS && to >= FeatureLevel::EXTENSIONS {
+        self.enter_level(at, to);
+        Ok(Change::LevelRaised { to })
+    }
+
+    pub(in crate::fleet) fn enter_level(&mut self, at: ApplyContext, to: FeatureLevel) {
+        let from = self.feature_level;
+        if from < FeatureLevel::EXTENSIONS && to >= FeatureLevel::EXTENSIONS {
             self.convert_to_settings();
         }
         self.feature_level = to;
+        if from < FeatureLevel::SAFEGUARDS && self.has_safeguards() {
+            self.keep_all_leftovers(at);
+            self.label_pod_volumes(at);
+        }
         self.open_missing_incidents(at);
-        Ok(Change::LevelRaised { to })
     }
 }
 

@@ -14,8 +14,7 @@
 //! given-up host reports later are adopted in the same way, as are their volumes and networks. A
 //! host's claim to a run that was never ordered is ignored.
 //!
-//! Does not: restore container VMs that were not running. Their directories stay on their
-//! datastores.
+//! Does not: find disks, or decide what the backup may still start; `fleet::restore` does.
 
 use crate::fleet::indexes::assigned_host;
 use crate::fleet::names::check_name;
@@ -25,6 +24,7 @@ use berth_model::change::{Answer, Change};
 use berth_model::container::NetworkMode;
 use berth_model::event::FleetEventKind;
 use berth_model::rejection::NameKind;
+use berth_model::replaced_disk::HAS_DELTA_LABEL;
 use berth_model::{
     CommandBody, ContainerId, ContainerSpec, ContainerVm, EndpointId, Epoch, Extension,
     FeatureLevel, FoundVm, HostId, Incarnation, Nic, NumaNodes, Rejection, Restarts, Timestamp,
@@ -66,6 +66,7 @@ impl Fleet {
         self.fail_overwriting_jobs();
         self.forget_migrations();
         self.stop_rolling_after_restore();
+        self.distrust_backup();
         let awaited: OrdSet<HostId> = self.hosts.keys().copied().collect();
         self.roll_call = (!awaited.is_empty()).then_some(RollCall { since: self.time, awaited });
     }
@@ -73,7 +74,6 @@ impl Fleet {
     /// Rejects commands that must wait until every host has reported its running VMs after a
     /// restore (the roll call).
     pub(in crate::fleet) fn check_roll_call(&self, body: &CommandBody) -> Result<(), Rejection> {
-        let Some(roll_call) = &self.roll_call else { return Ok(()) };
         match body {
             CommandBody::CreateContainer(_)
             | CommandBody::CreateExtendedContainer { .. }
@@ -112,13 +112,11 @@ impl Fleet {
             | CommandBody::Relocate(_)
             | CommandBody::InspectVolume { .. }
             | CommandBody::MountFilesLive { .. }
-            | CommandBody::DisconnectContainer { .. } => {
-                let awaited = u32::try_from(roll_call.awaited.len()).unwrap_or(u32::MAX);
-                Err(Rejection::RollCall { awaited })
-            }
+            | CommandBody::DisconnectContainer { .. } => self.check_no_roll_call(),
             CommandBody::Bootstrap(_)
             | CommandBody::FoundCell { .. }
             | CommandBody::Secret(_)
+            | CommandBody::Recovery(_)
             | CommandBody::CreateCluster { .. }
             | CommandBody::CreateEndpoint { .. }
             | CommandBody::HostSeen { .. }
@@ -175,6 +173,13 @@ impl Fleet {
         }
     }
 
+    pub(in crate::fleet) fn check_no_roll_call(&self) -> Result<(), Rejection> {
+        let Some(roll_call) = &self.roll_call else { return Ok(()) };
+        Err(Rejection::RollCall {
+            awaited: u32::try_from(roll_call.awaited.len()).unwrap_or(u32::MAX),
+        })
+    }
+
     pub(in crate::fleet) fn give_up_host(&mut self, at: ApplyContext, host: HostId) -> Answer {
         if !self.hosts.contains_key(&host) {
             return Err(Rejection::NoSuchHost);
@@ -202,6 +207,7 @@ impl Fleet {
         }
         if call.awaited.is_empty() {
             self.roll_call = None;
+            self.review_roll_call(at);
             self.wake_frozen(None);
             // The resync after the restore is complete: send every node its assignment and retry
             // waiting placements.
@@ -229,6 +235,7 @@ impl Fleet {
                 && self.datastore(found.datastore).is_some();
             if forgotten {
                 self.adopt_forgotten_vm(at, host, found);
+                self.run_found(at, id, true);
             }
             return forgotten;
         };
@@ -237,17 +244,35 @@ impl Fleet {
         }
         let has_moved = self.has_moved(vm, host, &found);
         if found.epoch == vm.epoch && !has_moved {
+            let is_here = assigned_host(&vm.state) == Some(host);
             // The VM may have joined other networks since the backup.
-            if self.roll_call.is_some() && assigned_host(&vm.state) == Some(host) {
+            if self.roll_call.is_some() && is_here {
                 self.recall_nics(at, id, &found.run.spec);
+            }
+            if is_here {
+                self.follow_found_delta(at, &found);
+                self.run_found(at, id, false);
             }
             let started = found.started_at;
             return started.is_some_and(|ms| self.vm_started(at, host, id, found.epoch, ms));
         }
         // The fleet records every epoch assigned since the restore. The reported epoch is in that
-        // range but does not match the record, so ignore the report.
+        // range but does not match the record, so ignore the report. The exception is a restart by a second
+        // cell, which the VM's host has followed by mistake. Its epochs count from its creation
+        // time in milliseconds, at least a second later.
         if found.epoch >= self.incarnation.first_epoch() {
-            return false;
+            let is_foreign = self.has_safeguards()
+                && (vm.epoch.0.saturating_add(1000)..=at.time.0).contains(&found.epoch.0)
+                && assigned_host(&vm.state) == Some(host)
+                && self.migration_of(id).is_none();
+            if !is_foreign {
+                return false;
+            }
+            for volume in vm.spec.mounted().into_keys() {
+                self.change_volume(at, volume, |it| it.epoch = it.epoch.max(Epoch(at.time.0)));
+            }
+            self.change_container(at, id, |vm| vm.epoch = found.epoch);
+            return true;
         }
         if self.datastore(vm.datastore.unwrap_or(found.datastore)).is_none() {
             return false;
@@ -262,6 +287,7 @@ impl Fleet {
         let numa = self.reported_numa_nodes(host, &found);
         self.recover_volumes(at, &found.run.spec, found.started_at.is_some());
         self.recall_nics(at, id, &found.run.spec);
+        self.follow_found_delta(at, &found);
         // Prefer the datastore that the host reports, because the VM's delta disk may have been
         // replaced since the backup.
         let trusts_report = self.feature_level >= FeatureLevel::AVAILABILITY
@@ -276,11 +302,33 @@ impl Fleet {
             vm.displaced = false;
             vm.comes_back = false;
         });
+        self.run_found(at, id, true);
         true
     }
 
+    /// Makes the record name the delta disk that a reported run has open, whichever copy a scan chose.
+    fn follow_found_delta(&mut self, at: ApplyContext, found: &FoundVm) {
+        let id = found.container;
+        let Some(vm) = self.container(id).filter(|_| self.has_safeguards()) else { return };
+        if vm.datastore == Some(found.datastore)
+            || self.datastore(found.datastore).is_none()
+            || self.migration_of(id).is_some()
+        {
+            return;
+        }
+        let other = vm
+            .datastore
+            .filter(|_| vm.extension.delta_history().is_some_and(|it| it.found.is_some()));
+        self.point_to_delta(at, id, found.datastore);
+        self.note_newer_placement(at);
+        other.into_iter().for_each(|other| self.set_aside_delta(at, id, other));
+    }
+
     /// Recreates the record of a container VM that was created after the backup.
-    fn adopt_forgotten_vm(&mut self, at: ApplyContext, host: HostId, found: FoundVm) {
+    fn adopt_forgotten_vm(&mut self, at: ApplyContext, host: HostId, mut found: FoundVm) {
+        if self.has_safeguards() {
+            Arc::make_mut(&mut found.run.spec).labels.remove(HAS_DELTA_LABEL);
+        }
         let state = self.state_of_found_vm(host, &found);
         let numa = self.reported_numa_nodes(host, &found);
         self.recover_volumes(at, &found.run.spec, found.started_at.is_some());
@@ -307,6 +355,7 @@ impl Fleet {
             };
             spec = Arc::new(ContainerSpec { network, ..ContainerSpec::clone(&spec) });
         }
+        self.vacate_container_name(at, endpoint, &run.name);
         let name = self.free_name_like(endpoint, run.name, id);
         self.names.containers.insert((endpoint, name.clone()), id);
         let vm = ContainerVm {

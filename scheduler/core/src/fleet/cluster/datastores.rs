@@ -212,6 +212,7 @@ impl Fleet {
             .collect();
         volumes.into_iter().for_each(|volume| self.begin_volume_removal(at, volume, true));
         self.forget_copies(at, id);
+        self.forget_extension(&berth_model::Record::Datastore(id));
         if let Some(datastore) = self.datastores.remove(&id) {
             self.names.datastores.remove(&datastore.name);
             self.hash.take(hash::datastore(&datastore));

@@ -36,6 +36,7 @@ impl Fleet {
         self.change_cluster(at, id, ChangedPart::Drain, |cluster| cluster.drain = Some(drain))?;
         let hosts: Vec<HostId> = self.levels.hosts_of(id).collect();
         for host in hosts {
+            self.end_hold(at, berth_model::Record::Host(host));
             // Skip a host that is already draining, so that a drain for a host shutdown keeps its
             // shutdown policy. `drain_host` cannot fail, because the host exists.
             if self.drain_of(host).is_none() {

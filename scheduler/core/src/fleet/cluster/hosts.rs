@@ -118,6 +118,7 @@ impl Fleet {
         }
         self.end_silence(at, id, Milestone::Returned);
         self.record_datastore_loss(at, id);
+        self.take_over_leftovers(at, id);
         self.evict_removals(at, id);
         self.follow_clients_on(at, id);
         self.assign_removals(at);

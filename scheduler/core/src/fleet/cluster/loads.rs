@@ -25,12 +25,12 @@ impl Fleet {
         if let Some(before) = &before {
             self.hash.take(hash::host(before));
             self.hash.take(hash::host_charge(before, load));
-            self.indexes.hosts.take(before);
+            self.indexes.take_host(before);
             self.load_host(before, Way::Out);
         }
         self.hash.add(hash::host(&host));
         self.hash.add(hash::host_charge(&host, load));
-        self.indexes.hosts.add(&host);
+        self.indexes.add_host(&host);
         self.indexes.put_switch(&host, before.as_ref().map(|before| &before.host));
         self.load_host(&host, Way::In);
         match self.hosts.get_mut(&id) {
@@ -52,7 +52,7 @@ impl Fleet {
     pub(in crate::fleet) fn take_host(&mut self, host: &Host) {
         self.hash.take(hash::host(host));
         self.hash.take(hash::host_charge(host, self.load_of_host(host)));
-        self.indexes.hosts.take(host);
+        self.indexes.take_host(host);
         self.indexes.take_switch(host);
         self.load_host(host, Way::Out);
         self.levels.take(host.id);

@@ -67,6 +67,9 @@ impl Fleet {
         self.put_image(after);
         self.emit(at, endpoint, Subject::Image(id), kind);
         self.note_opportunity(at.index);
+        if self.unknown_files(new.datastore).is_some() {
+            self.forget_known_files(at);
+        }
         Ok(Change::ImageRecorded { image: id })
     }
 
@@ -185,7 +188,8 @@ impl Fleet {
         let recorded =
             self.images.iter().filter(|(_, image)| image.datastores.contains(&datastore));
         let used = self.indexes.image_users.keys().copied();
-        recorded.map(|((id, _), _)| *id).chain(used).collect()
+        let held = self.unknown_files(datastore).into_iter().flat_map(|it| &it.images).copied();
+        recorded.map(|((id, _), _)| *id).chain(used).chain(held).collect()
     }
 
     pub(in crate::fleet) fn is_image_used(&self, id: ImageId, endpoint: EndpointId) -> bool {

@@ -7,6 +7,7 @@
 //! `departed` cover the rest of the lifecycle. `images` has the image records, and `docker_events` the event log.
 //! `system_vms` orders file servers and their clients.
 
+mod deltas;
 pub(super) mod departed;
 pub(super) mod docker_events;
 pub(super) mod images;
@@ -217,6 +218,7 @@ impl Fleet {
             vm.restarts = Restarts::default();
             vm.failed_on = Box::default();
         });
+        self.confirm_run(at, id);
         self.cancel_copy_for_start(at, id);
         Ok(Change::ContainerChanged { container: id })
     }

@@ -99,6 +99,8 @@ impl Fleet {
                     }
                 });
                 self.mark_volumes_ready(at, &spec);
+                self.confirm_run(at, id);
+                self.confirm_disks(at, id);
                 true
             }
             VmState::Starting { .. }
@@ -207,7 +209,7 @@ impl Fleet {
             let ended = Some(FinishedRun { exit, started_at, finished_at });
             self.leave_host(at, id, VmState::Waiting { refused: None, ended });
             self.change_container(at, id, |vm| vm.restarts = restarts);
-        } else if vm.spec.auto_remove {
+        } else if self.removes_at_exit(vm) {
             self.remove_exited(at, id, host, exit);
         } else {
             let (mut exit, mut restarts) = (exit, restarts);
@@ -221,6 +223,7 @@ impl Fleet {
                 vm.failed_on = failed_on;
             });
         }
+        self.review_exit(at, id);
         true
     }
 

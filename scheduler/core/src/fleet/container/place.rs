@@ -209,6 +209,7 @@ impl Fleet {
         let spec = Arc::clone(&vm.spec);
         self.record_placement(planned, host)?;
         self.open_volumes(at, &spec);
+        self.confirm_run(at, id);
         self.change_container(at, id, |vm| {
             vm.epoch = epoch;
             vm.last_host = Some(host);

@@ -114,7 +114,7 @@ impl Fleet {
 
     /// Whether the object was created after the last restore of the cell. An older object may have
     /// been used after the backup without the fleet having any record of that use.
-    fn is_newer_than_restore(&self, meta: &Meta) -> bool {
+    pub(in crate::fleet) fn is_newer_than_restore(&self, meta: &Meta) -> bool {
         meta.created_at.0 >= self.incarnation.first_epoch().0
     }
 

@@ -58,6 +58,7 @@ impl Fleet {
                 });
             }
         }
+        self.end_hold(at, berth_model::Record::ContainerVm(id));
         Ok(Change::ContainerChanged { container: id })
     }
 
@@ -74,6 +75,7 @@ impl Fleet {
         self.free_name(id);
         let exit = Some(exit);
         self.leave_host(at, id, VmState::Removing { host: Some(host), charge: None, exit });
+        self.end_hold(at, berth_model::Record::ContainerVm(id));
         self.remove_anonymous(at, &spec);
         if !self.host(host).is_some_and(|host| is_connected(&host.state)) {
             self.evict_removals(at, host);

@@ -228,7 +228,7 @@ impl Fleet {
             .network(id)
             .filter(|network| at.may_touch(network.meta.endpoint) && id.shared_volume().is_none());
         let network = network.ok_or_else(|| Rejection::NoSuchNetwork(id.to_string()))?;
-        if let Some(service) = self.services_on(id).next() {
+        if let Some(service) = self.service_using_network(network) {
             let what = format!("network {}", network.name);
             return Err(Rejection::InUse { what, by: format!("service {}", service.name()) });
         }

@@ -17,6 +17,7 @@ use super::cell::bootstrap::id_taken;
 use super::names::{check_name, taken};
 use super::{ApplyContext, Fleet, hash};
 use berth_model::change::{Answer, Change};
+use berth_model::network::Network;
 use berth_model::rejection::NameKind;
 use berth_model::service::{
     Rollout, RolloutState, Service, ServiceCommand, ServiceSpec, Swarm, TaskPlacement,
@@ -69,6 +70,12 @@ impl Fleet {
         let mut changed = BTreeSet::new();
         let (index, before) = (&self.indexes.services.tasks, &older.indexes.services.tasks);
         changed.extend(changed_keys(&older.services, &self.services));
+        if !self.extensions.ptr_eq(&older.extensions) {
+            let is_held = |fleet: &Fleet, id| fleet.hold_on(&Record::Service(id)).is_some();
+            changed.extend(
+                self.services.keys().filter(|id| is_held(self, **id) != is_held(older, **id)),
+            );
+        }
         if !index.is_empty() || !before.is_empty() {
             let vms = self.containers_changed(older);
             let vms = vms.filter_map(|(id, vm)| vm.or_else(|| older.container(id)));
@@ -83,6 +90,15 @@ impl Fleet {
         self.services_of(endpoint).find(uses)
     }
 
+    /// Returns a service that is on the network, or would be after a rollback.
+    pub fn service_using_network(&self, network: &Network) -> Option<&Service> {
+        let uses = |spec: &Arc<ServiceSpec>| {
+            spec.template.networks.iter().any(|it| it.network == network.id)
+        };
+        let mut all = self.services().filter(|_| self.has_safeguards());
+        self.services_on(network.id).next().or_else(|| all.find(|it| it.previous.iter().any(uses)))
+    }
+
     pub(super) fn apply_service(&mut self, at: ApplyContext, command: ServiceCommand) -> Answer {
         match command {
             ServiceCommand::EnableSwarm { document } => self.enable_swarm(at, document)?,
@@ -92,10 +108,17 @@ impl Fleet {
             }
             ServiceCommand::Update { id, version, spec } => {
                 let service = self.own_service(at, id, version)?.clone();
+                let before = Arc::clone(&service.spec);
                 self.atomically(|fleet| fleet.update_service(at, service, spec))?;
+                self.review_update(at, id, &before);
             }
             ServiceCommand::RollBack { id, version } => {
                 let service = self.own_service(at, id, version)?.clone();
+                if self.hold_on(&Record::Service(id)).is_some() {
+                    let text =
+                        "the service is held after a restore of the cell; see `berth status`";
+                    return Err(Rejection::ServiceConflict(text.to_owned()));
+                }
                 self.atomically(|fleet| fleet.roll_back(at, service, None))?;
             }
             ServiceCommand::Remove { id } => {

@@ -33,6 +33,11 @@ impl Fleet {
         if self.services.contains_key(&id) {
             self.own_service(at, id, Some(version))?;
         }
+        if self.hold_on(&berth_model::Record::Service(id)).is_some()
+            && !matches!(steps[..], [ServiceStep::Report(_)])
+        {
+            return Err(conflict("the service is held after a restore"));
+        }
         for step in steps {
             refused = refused.or(self.apply_step(at, id, step).err());
         }

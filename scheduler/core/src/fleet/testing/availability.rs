@@ -18,6 +18,7 @@ impl Cell {
     pub fn returns(&mut self, n: u8) {
         let mut facts = storing(n, &[100, 100 + n]);
         facts.labels.insert(FENCES_LABEL.to_owned(), FENCES_WEAK.to_owned());
+        facts.labels.insert(berth_model::recovery::KEEPS_DISKS_LABEL.to_owned(), "1".to_owned());
         facts.capacity = Resources { cpu: MilliCpus::whole(16), memory: Bytes::gib(16) };
         self.host(n, facts);
     }

@@ -6,6 +6,7 @@ mod level_10;
 mod level_11;
 mod level_12;
 mod level_14;
+mod level_15;
 mod tenants;
 
 use super::super::format::{decode_command, encode_command};

@@ -34,6 +34,12 @@ impl Fleet {
         self.indexes.busy_volumes.iter().filter_map(|id| self.volume(*id))
     }
 
+    /// Returns the job that the removal of the volume would break off.
+    pub fn owning_job<'a>(&self, volume: &'a Volume) -> Option<&'a VolumeWork> {
+        let job = volume.job.as_ref().filter(|job| matches!(job.state, JobState::Going { .. }))?;
+        Some(&job.work).filter(|work| !matches!(work, VolumeWork::Clear { .. }))
+    }
+
     pub(in crate::fleet) fn start_volume_job(
         &mut self,
         at: ApplyContext,
@@ -47,6 +53,7 @@ impl Fleet {
         check_idle(volume)?;
         self.check_volume_users_not_migrating(id)?;
         self.check_work(volume, &work)?;
+        self.check_one_copy(&berth_model::Record::Volume(id), &volume.name)?;
         let last = volume.job.as_ref().map_or(0, |job| job.since.0);
         let since = Timestamp(at.time.0.max(last.saturating_add(1)));
         let job = VolumeJob { work, since, state: INITIAL_JOB_STATE };
@@ -116,6 +123,21 @@ impl Fleet {
                 if let Some(job) = &mut volume.job {
                     job.state = JobState::Failed { why: "the cell was restored".to_owned() };
                 }
+            });
+        }
+    }
+
+    /// Cancels the jobs of a backup. Their nodes only clean up, and delete no snapshot or backup.
+    pub(in crate::fleet) fn cancel_volume_jobs(&mut self, at: ApplyContext) {
+        for id in self.indexes.busy_volumes.clone() {
+            self.change_volume(at, id, |volume| {
+                let Some(job) = &mut volume.job else { return };
+                if let VolumeWork::Snapshot { keep, .. } | VolumeWork::BackUp { keep, .. } =
+                    &mut job.work
+                {
+                    *keep = 0;
+                }
+                cancel(job);
             });
         }
     }
@@ -200,6 +222,7 @@ impl Fleet {
                 self.check_folder(volume, work)
             }
             VolumeWork::Move { to } => self.check_move(volume, *to),
+            VolumeWork::BringBack { .. } => self.check_unheld(volume),
             VolumeWork::Clear { .. } => Err(invalid(
                 "job",
                 work.name(),
@@ -264,7 +287,7 @@ impl Fleet {
         }
     }
 
-    fn check_unheld(&self, volume: &Volume) -> Result<(), Rejection> {
+    pub(in crate::fleet) fn check_unheld(&self, volume: &Volume) -> Result<(), Rejection> {
         match self.volume_holders(volume.id).next() {
             None => Ok(()),
             Some((holder, _)) => {
@@ -374,7 +397,7 @@ fn apply_job_effects(volume: &mut Volume, job: &VolumeJob) {
             let series = series(name).map(|series| format!("{store}/{series}"));
             volume.backups.insert(series.unwrap_or_else(|| store.clone()), job.since);
         }
-        VolumeWork::Restore { .. } => {
+        VolumeWork::Restore { .. } | VolumeWork::BringBack { .. } => {
             if volume.state == VolumeState::Planned {
                 volume.state = VolumeState::Ready;
             }
@@ -394,7 +417,10 @@ fn apply_job_effects(volume: &mut Volume, job: &VolumeJob) {
 }
 
 fn is_overwritten(volume: &Volume) -> bool {
-    matches!(volume.work(), Some(VolumeWork::Revert { .. } | VolumeWork::Restore { .. }))
+    matches!(
+        volume.work(),
+        Some(VolumeWork::Revert { .. } | VolumeWork::Restore { .. } | VolumeWork::BringBack { .. })
+    )
 }
 
 fn has_snapshot(volume: &Volume, name: &str) -> bool {
@@ -425,6 +451,7 @@ fn folder<'a>(volume: &'a Volume, work: &'a VolumeWork) -> Option<(&'a str, &'a 
         | VolumeWork::DropSnapshot { .. }
         | VolumeWork::Revert { .. }
         | VolumeWork::Move { .. }
+        | VolumeWork::BringBack { .. }
         | VolumeWork::Clear { .. } => None,
     }
 }

@@ -30,6 +30,7 @@ use super::query::all_or_own;
 use super::rules::Way;
 use super::volume::jobs::{cancel, check_idle, valid_snapshots};
 use super::{ApplyContext, Fleet, hash};
+use berth_model::Record;
 use berth_model::change::{Answer, Change};
 use berth_model::command::NewVolume;
 use berth_model::rejection::NameKind;
@@ -140,6 +141,9 @@ impl Fleet {
             meta: at.meta(endpoint, new.labels),
         };
         self.add_volume(at, volume);
+        if new.epoch.is_some() {
+            self.forget_known_files(at);
+        }
         Ok(Change::VolumeCreated { volume: new.id })
     }
 
@@ -220,7 +224,7 @@ impl Fleet {
         if volume.meta.labels == labels {
             return Ok(Change::Nothing);
         }
-        self.change_volume(at, id, |volume| volume.meta.labels = labels);
+        self.redefine_volume(at, id, |volume| volume.meta.labels = labels);
         Ok(Change::VolumeChanged { volume: id })
     }
 }
@@ -247,6 +251,34 @@ impl Fleet {
         self.put_volume(volume);
     }
 
+    /// Labels the volumes of the pods of earlier releases, so that prunes keep them.
+    pub(super) fn label_pod_volumes(&mut self, at: ApplyContext) {
+        for pod in self.containers.clone().values().filter(|vm| vm.is_pod()) {
+            if let Some(id) =
+                self.volume_named(pod.endpoint(), &format!("{}-data", pod.name)).map(|it| it.id)
+            {
+                let label = (berth_model::pod::POD_LABEL.to_owned(), pod.name.clone());
+                self.redefine_volume(at, id, |volume| volume.meta.labels.extend([label]));
+            }
+        }
+    }
+
+    /// Changes the labels or options of a volume.
+    fn redefine_volume(
+        &mut self,
+        at: ApplyContext,
+        id: VolumeId,
+        change: impl FnOnce(&mut Volume),
+    ) {
+        let remembers = self.has_safeguards();
+        self.change_volume(at, id, |volume| {
+            if remembers {
+                volume.remember_creation();
+            }
+            change(volume);
+        });
+    }
+
     /// Starts removing a volume. The name is freed immediately, but the record remains until the
     /// disk is deleted.
     pub(super) fn begin_volume_removal(&mut self, at: ApplyContext, id: VolumeId, keep: bool) {
@@ -256,6 +288,7 @@ impl Fleet {
             self.emit_volume_event(at, &volume, DockerAction::Removed);
         }
         self.remove_file_server(at, id);
+        self.end_hold(at, Record::Volume(id));
         // After a restore, the disk may carry a higher epoch than the record, from runs that the
         // backup does not contain. Raise the volume's epoch above all epochs from before the
         // restore, so that the deletion also applies to the data that those runs wrote.
@@ -276,6 +309,7 @@ impl Fleet {
 
     fn drop_volume(&mut self, at: ApplyContext, id: VolumeId) {
         self.take_volume(id);
+        self.forget_extension(&Record::Volume(id));
         self.note_opportunity(at.index);
     }
 

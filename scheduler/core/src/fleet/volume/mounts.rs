@@ -14,6 +14,7 @@ use super::jobs::check_not_being_overwritten;
 use crate::fleet::admit::invalid;
 use crate::fleet::names::check_name;
 use crate::fleet::{ApplyContext, Fleet, ORPHAN_OF};
+use berth_model::Record;
 use berth_model::container::NetworkMode;
 use berth_model::container::device::DEVICES_LABEL;
 use berth_model::files::FILES_LABEL;
@@ -140,8 +141,11 @@ impl Fleet {
         if self.feature_level < FeatureLevel::VOLUMES {
             return Ok(());
         }
+        self.check_one_copy(&Record::ContainerVm(vm.id), &vm.name)?;
         for id in vm.spec.all_volumes() {
-            check_not_being_overwritten(self.mountable(vm.endpoint(), id)?)?;
+            let volume = self.mountable(vm.endpoint(), id)?;
+            check_not_being_overwritten(volume)?;
+            self.check_one_copy(&Record::Volume(id), &volume.name)?;
         }
         match self.volume_held(vm) {
             None => Ok(()),
@@ -201,7 +205,12 @@ impl Fleet {
         let keeps_named = self.feature_level >= FeatureLevel::NAMED_MOUNTS;
         let is_removed = |it: &Volume| if keeps_named { spec.removes(it) } else { it.anonymous };
         for id in spec.all_volumes() {
-            if self.volume(id).is_some_and(is_removed) && self.volume_users(id).next().is_none() {
+            let is_free = |it: &Volume| {
+                !self.has_safeguards() || self.owning_job(it).is_none() && !self.is_in_doubt(it.id)
+            };
+            if self.volume(id).is_some_and(|it| is_removed(it) && is_free(it))
+                && self.volume_users(id).next().is_none()
+            {
                 self.begin_volume_removal(at, id, false);
             }
         }
@@ -230,7 +239,7 @@ impl Fleet {
         }
     }
 
-    fn recover_volume(&mut self, at: ApplyContext, found: Volume) {
+    pub(in crate::fleet) fn recover_volume(&mut self, at: ApplyContext, found: Volume) {
         if !self.is_valid_reported_volume(&found) {
             return;
         }
@@ -242,7 +251,10 @@ impl Fleet {
         if self.volume(found.id).is_some_and(|volume| volume.state == VolumeState::Removing) {
             self.begin_volume_removal(at, found.id, true);
         }
-        if self.volumes.contains_key(&found.id) {
+        if let Some(known) = self.volume(found.id) {
+            if let Some(other) = found.datastore().filter(|it| Some(*it) != known.datastore()) {
+                self.repeat_scan(at, other);
+            }
             self.change_volume(at, found.id, |volume| {
                 volume.epoch = volume.epoch.max(epoch);
                 volume.size = volume.size.max(found.size);
@@ -254,6 +266,7 @@ impl Fleet {
             labels.insert(ORPHAN_OF.to_owned(), endpoint.to_string());
             endpoint = EndpointId::SYSTEM;
         }
+        self.vacate_volume_name(at, &found);
         let is_free = check_name(NameKind::Volume, &found.name).is_ok()
             && !self.names.volumes.contains_key(&(endpoint, found.name.clone()));
         let name = if is_free { found.name } else { format!("found-{}", found.id) };
@@ -261,7 +274,10 @@ impl Fleet {
             VolumeState::Planned => VolumeState::Planned,
             VolumeState::Ready | VolumeState::Removing => VolumeState::Ready,
         };
-        let meta = at.meta(endpoint, labels);
+        let mut meta = at.meta(endpoint, labels);
+        if self.has_safeguards() {
+            meta.created_at = found.meta.created_at.min(at.time);
+        }
         let (snapshots, backups) = (Vec::new(), BTreeMap::new());
         let found = Volume { name, state, epoch, snapshots, backups, job: None, meta, ..found };
         self.add_volume(at, found);

@@ -40,7 +40,9 @@ impl Fleet {
         if at.endpoint != EndpointId::SYSTEM || !self.endpoints.contains_key(&endpoint) {
             return Err(Rejection::NoSuchEndpoint);
         }
+        let record = berth_model::Record::VolumeSchedule(endpoint, name.clone());
         if self.volume_schedule(endpoint, &name) == schedule.as_ref() {
+            self.end_hold(at, record);
             return Ok(Change::Nothing);
         }
         if let Some(schedule) = &schedule {
@@ -52,6 +54,7 @@ impl Fleet {
             }
             check_schedule(schedule)?;
         }
+        self.end_hold(at, record);
         self.put_volume_schedule((endpoint, name), schedule);
         self.emit_change(at, endpoint, Subject::Endpoint(endpoint), ChangedPart::VolumeSchedules);
         Ok(Change::EndpointConfigured { endpoint })

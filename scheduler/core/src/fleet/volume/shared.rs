@@ -82,7 +82,7 @@ impl Fleet {
     /// Sets the volume's `shared` option, and changes the containers that mount the volume directly
     /// to mount it through its file server.
     fn make_shared(&mut self, at: ApplyContext, id: VolumeId) -> Result<(), Rejection> {
-        self.change_volume(at, id, |volume| {
+        self.redefine_volume(at, id, |volume| {
             volume.options.retain(|name, _| !name.eq_ignore_ascii_case(SHARED_OPTION));
             volume.options.insert(SHARED_OPTION.to_owned(), true.to_string());
         });

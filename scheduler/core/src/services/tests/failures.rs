@@ -167,6 +167,11 @@ fn task_that_is_newer_than_the_backup_returns_to_its_slot() {
     driver.elect_leader(restored);
     let refused = driver.apply(service_command(ServiceCommand::Remove { id: WEB }));
     assert_eq!(refused, Err(Rejection::RollCall { awaited: 2 }));
+    // The disk of the other task shows that it has not been replaced.
+    let disks = vec![berth_model::recovery::FoundDisk::Delta(tasks[1], driver.vm(tasks[1]).epoch)];
+    for command in driver.cell.fleet.scan_commands(store_id(100), disks) {
+        driver.apply(CommandBody::Recovery(Box::new(command))).unwrap();
+    }
     let facts = vec![Fact::VmFound(Box::new(found))];
     driver.apply(CommandBody::Observe { host, facts }).unwrap();
     for n in 1..=2 {
@@ -175,4 +180,34 @@ fn task_that_is_newer_than_the_backup_returns_to_its_slot() {
     driver.settle();
     driver.assert_converged();
     assert_eq!((driver.active(), driver.cell.fleet.containers().len()), (tasks, 2));
+}
+
+#[test]
+fn service_that_changed_after_the_backup_is_held_until_its_spec_matches_its_tasks() {
+    for newer in [web(3), service_spec(2, template(7, ""))] {
+        let mut driver = Driver::new(2).deploy(web(2));
+        let mut restored = driver.cell.fleet.clone();
+        driver.update(newer.clone());
+        driver.settle();
+        let (tasks, lost) = (driver.active(), driver.cell.fleet.clone());
+        restored.upgrade_for_restore();
+        restored.start_new_incarnation(driver.cell.index, Incarnation(1_700_000_000));
+        driver.elect_leader(restored);
+        for n in 1..=2 {
+            for vm in lost.containers_on(host_id(n)) {
+                let (container, epoch, started_at) = (vm.id, vm.epoch, Some(driver.now()));
+                let run = run_order(&lost, host_id(n), vm).unwrap();
+                let found = FoundVm { container, epoch, datastore: store_id(100), started_at, run };
+                driver.cell.observe(n, Fact::VmFound(Box::new(found)));
+            }
+            driver.cell.observe(n, Fact::RollAnswered);
+        }
+        driver.update(web(2));
+        driver.settle();
+        driver.assert_problem("held after a restore");
+        driver.update(newer);
+        driver.settle();
+        driver.assert_converged();
+        assert_eq!(driver.active(), tasks);
+    }
 }

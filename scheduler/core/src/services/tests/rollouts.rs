@@ -3,6 +3,7 @@
 use super::*;
 use crate::services::ServicePlan;
 use berth_model::Permille;
+use berth_model::secret::{Content, SecretCommand, SecretMount};
 use berth_model::service::FailureAction;
 
 fn crashing(replicas: u32, update: UpdatePolicy) -> ServiceSpec {
@@ -116,11 +117,23 @@ fn automatic_rollback_keeps_the_old_tasks_and_forgets_the_bad_spec() {
 
 #[test]
 fn impossible_rollback_pauses_the_update() {
-    let mut driver = Driver::new(1).deploy(web(0));
+    let mut driver = Driver::new(1);
+    let mut first = web(0);
+    driver.cell.apply(new_secret(1, "key", Content::Config(vec![1]))).unwrap();
+    std::sync::Arc::make_mut(&mut first.template).secrets.push(SecretMount {
+        secret: secret_id(1),
+        path: "/key".to_owned(),
+        uid: 0,
+        gid: 0,
+        mode: 0o444,
+    });
+    driver = driver.deploy(first);
     let update = UpdatePolicy { on_failure: FailureAction::RollBack, ..UpdatePolicy::default() };
     let template = Template { networks: Vec::new(), ..template(2, "fault=crash") };
     driver.update(ServiceSpec { update, ..service_spec(1, template) });
-    driver.cell.apply(CommandBody::RemoveNetwork { id: network_id(1) }).unwrap();
+    let refused = driver.cell.apply(CommandBody::RemoveNetwork { id: network_id(1) });
+    assert!(matches!(refused, Err(Rejection::InUse { .. })), "the previous spec has the network");
+    driver.cell.apply(secret_command(SecretCommand::Remove { id: secret_id(1) })).unwrap();
     driver.settle();
     assert_eq!(driver.service().state(), Some(RolloutState::Paused));
     driver.assert_problem("the rollback is impossible");

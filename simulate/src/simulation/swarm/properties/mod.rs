@@ -11,6 +11,7 @@
 //! | slots | `services` | a service's slot has one task, or two of different templates |
 //! | minimum | `services` | no move, preemption or rollout leaves a service too few ready replicas |
 //! | convergence | `services` | a service converges, or its status names an obstacle that exists |
+//! | restore | `restores` | a restored cell finds every newer run and volume, and stops, moves or deletes none |
 
 mod drains;
 mod dry_runs;
@@ -18,12 +19,14 @@ mod explanations;
 mod moves;
 mod progress;
 mod reservations;
+mod restores;
 mod safety;
 mod services;
 mod what_if;
 
 pub use moves::migrate_by_name;
 pub use reservations::{convert, unpin};
+pub use restores::restore_older_backup;
 pub use what_if::failure_domain;
 
 use super::Violation;

@@ -60,7 +60,12 @@ fn missed_failover<'a>(
             && request.cluster.is_none_or(|pinned| pinned == host.cluster)
             && request.datastores.iter().all(|id| host.facts.datastores.contains_key(id))
     });
-    let may_replace = policy.delta_is_expendable && request.demand.datastore.is_none();
+    // A shared datastore that no host reaches is waited for, unless its whole cluster is lost.
+    let sharing = || vm.datastore.into_iter().flat_map(|id| fleet.hosts_at(id));
+    let is_away = sharing().count() > 1
+        && !sharing().any(is_connected)
+        && fleet.hosts_of(dead.cluster).any(is_connected);
+    let may_replace = policy.delta_is_expendable && request.demand.datastore.is_none() && !is_away;
     let found = match may_replace && !is_delta_reachable {
         true => host_for_new_delta(fleet, &oracle, vm, &request),
         false => fleet.hosts().find(|host| oracle.starts(&request, host) == Verdict::Yes),

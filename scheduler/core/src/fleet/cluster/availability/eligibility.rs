@@ -6,6 +6,7 @@ use crate::fleet::admit::AdmissionRequest;
 use crate::fleet::container::own_stop;
 use crate::fleet::container::removal::is_connected;
 use crate::fleet::volume::mounts::datastores_of_vm;
+use berth_model::DatastoreFault;
 use berth_model::availability::witness::LeaseStatus;
 use berth_model::availability::{
     FailoverBlocker, Finding, HaPolicy, Incident, IsolationResponse, Promise,
@@ -123,6 +124,9 @@ impl Fleet {
         if let Some(own) = own {
             return Ok(own);
         }
+        if self.has_safeguards() && vm.datastore.is_some_and(|own| self.is_away(own, lost)) {
+            return Err(FailoverBlocker::DatastoreAway);
+        }
         if !ha_policy.delta_is_expendable || demand.datastore.is_some() {
             return Err(FailoverBlocker::DeltaLost);
         }
@@ -150,6 +154,27 @@ impl Fleet {
             .find(is_suitable)
             .map(|one| one.id)
             .ok_or(FailoverBlocker::NoDatastore)
+    }
+
+    /// Whether no connected host reaches the datastore, and nothing shows that it was lost with the host
+    /// `lost`: only a local datastore is lost with its host, and a shared one with its whole cluster.
+    fn is_away(&self, id: DatastoreId, lost: HostId) -> bool {
+        let (Some(datastore), Some(host)) = (self.datastore(id), self.host(lost)) else {
+            return false;
+        };
+        let faults = self.indexes.datastore_faults.get(&datastore.name).into_iter().flatten();
+        let mut others = faults.filter(|other| **other != lost);
+        let has_other_fault = others.next().is_some();
+        let is_shared = has_other_fault || datastore.hosts.iter().any(|other| *other != lost);
+        if !is_shared {
+            let is_broken = host
+                .facts
+                .datastore_faults()
+                .any(|(name, fault)| name == datastore.name && fault != DatastoreFault::Gone);
+            return !datastore.hosts.contains(&lost) && !is_broken;
+        }
+        let is_cluster_up = self.levels.connected_in(host.cluster).next().is_some();
+        (is_cluster_up || has_other_fault) && !self.hosts_at(id).any(|it| is_connected(&it.state))
     }
 
     /// Returns whether some connected host other than `lost`, in a cluster that satisfies

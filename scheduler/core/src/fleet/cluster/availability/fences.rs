@@ -2,7 +2,7 @@
 //!
 //! Runs on a host that is unresponsive or has lost their datastore are ordered to end, and count as
 //! ended once there is a proof. A delta disk that was replaced or copied is tracked as orphaned
-//! until a host has deleted it.
+//! until a host has deleted it, or set it aside as a replaced disk.
 
 use super::eligibility::wants_to_run;
 use super::incidents::note;
@@ -203,7 +203,8 @@ impl Fleet {
     ) {
         self.abandon_migration_of(at, id);
         let Some(vm) = self.containers.get(&id).cloned() else { return };
-        let restarts = wants_to_run(&vm);
+        let is_doubtful = wants_to_run(&vm) && !self.may_resume(&vm);
+        let restarts = wants_to_run(&vm) && !is_doubtful;
         // When a fence powers a VM off, the node reports the exit code of SIGKILL. Such an exit
         // gets a note that the guest did not flush its writes.
         let is_killed = exit.code == 128 + i32::from(SIGKILL) && exit.error.is_empty();
@@ -220,7 +221,7 @@ impl Fleet {
         if matches!(vm.state, VmState::Removing { .. }) {
             let exit = Some(exit);
             self.leave_host(at, id, VmState::Removing { host: Some(host), charge: None, exit });
-        } else if vm.spec.auto_remove && !restarts {
+        } else if self.removes_at_exit(&vm) && !restarts {
             self.remove_exited(at, id, host, exit);
         } else {
             self.leave_host(at, id, VmState::Exited { exit, started_at, finished_at: at.time });
@@ -232,6 +233,8 @@ impl Fleet {
         if restarts {
             let due = Timestamp(at.time.0.saturating_add(RESTART_WAIT_MS));
             self.change_container(at, id, |vm| vm.restarts.due = Some(due));
+        } else if is_doubtful {
+            self.hold_stopped(at, id);
         }
         self.change_affected_vm(at, id, |casualty| {
             casualty.fate = if restarts { RecoveryState::Queued } else { RecoveryState::Ended };
@@ -257,9 +260,19 @@ impl Fleet {
             vm.visited &= !tracks_use;
         });
         self.put_leftover(at, host, vm.id, Some(lost));
+        self.change_delta_history(at, vm.id, |it| {
+            (it.is_blank, it.found) = (true, None);
+            it.replaced_on.insert(lost);
+        });
         self.replace_lost_copies(at, vm.id);
         self.emit(at, vm.endpoint(), Subject::ContainerVm(vm.id), FleetEventKind::DeltaReplaced);
         true
+    }
+
+    pub(in crate::fleet) fn leftovers(
+        &self,
+    ) -> impl Iterator<Item = (HostId, ContainerId, DatastoreId)> {
+        self.availability.stored.leftovers.iter().map(|((host, id), on)| (*host, *id, *on))
     }
 
     pub(in crate::fleet) fn has_leftover(&self, host: HostId, id: ContainerId) -> bool {
@@ -324,6 +337,11 @@ impl Fleet {
         id: ContainerId,
         on: Option<DatastoreId>,
     ) {
+        if let Some(old) = self.availability.stored.leftovers.get(&(host, id)).copied()
+            && Some(old) != on
+        {
+            self.change_delta_history(at, id, |it| it.replaced_on.retain(|other| *other != old));
+        }
         let availability = &mut self.availability;
         put(&mut availability.stored.leftovers, &mut availability.derived.hash, (host, id), on);
         self.mark_host(host, at.index);

@@ -16,6 +16,7 @@ use super::super::removal::is_connected;
 use super::super::restarts::PAUSE_UNASKED_MS;
 use crate::fleet::admit::invalid;
 use crate::fleet::{ApplyContext, Fleet};
+use berth_model::Record;
 use berth_model::availability::{HaPolicy, ShutdownPolicy};
 use berth_model::change::{Answer, Change};
 use berth_model::event::{FleetEventKind, Subject};
@@ -58,6 +59,7 @@ impl Fleet {
         host: HostId,
         shutdown: Option<Shutdown>,
     ) -> Answer {
+        self.end_hold(at, Record::Host(host));
         if self.drain_of(host).is_some_and(|drain| drain.shutdown == shutdown) {
             return Ok(Change::Nothing);
         }
@@ -118,6 +120,7 @@ impl Fleet {
     }
 
     pub(in crate::fleet) fn end_drain(&mut self, host: HostId) {
+        self.end_hold(self.at_present(), Record::Host(host));
         if self.migrations.put_drain(host, None).is_some() {
             self.wake_frozen(Some(host));
         }

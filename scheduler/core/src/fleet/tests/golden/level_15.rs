@@ -1,0 +1,59 @@
+//! The encodings that feature level 15 adds.
+
+use super::*;
+use berth_model::recovery::{FoundDisk, Hold, RecoveryCommand, UnknownFiles};
+use berth_model::replaced_disk::DeltaHistory;
+use berth_model::{Epoch, Record, Setting, Timestamp, VolumeWork};
+use berth_wire::codec::encode;
+
+#[test]
+fn level_15_encodings_are_stable() {
+    let (container, datastore, volume) = (vm_id(1), store_id(2), volume_id(3));
+    let disks = vec![
+        FoundDisk::Delta(container, Epoch(4)),
+        FoundDisk::Image(IMAGE),
+        FoundDisk::Unreadable(volume),
+    ];
+    let records =
+        vec![Record::Host(host_id(5)), Record::Datastore(datastore), Record::Volume(volume)];
+    let commands = [
+        RecoveryCommand::WithoutBackup,
+        RecoveryCommand::Found { datastore, disks },
+        RecoveryCommand::Missing { datastore, records },
+        RecoveryCommand::Scanned(datastore),
+        RecoveryCommand::Release { record: Record::Cell, datastore: None },
+        RecoveryCommand::UseDelta { container, datastore },
+    ];
+    let unknown =
+        Hold::Unknown(UnknownFiles { volumes: [volume].into(), ..Default::default() }.into());
+    let holds = [
+        Hold::Stopped,
+        Hold::DiskMissing,
+        Hold::OtherCopy(datastore),
+        Hold::Unclaimed,
+        Hold::Tasks,
+        Hold::Drain,
+        Hold::Retention,
+        Hold::Moves,
+        unknown,
+    ];
+    let history =
+        DeltaHistory { is_blank: true, found: Some(Epoch(6)), replaced_on: [datastore].into() };
+    let settings = [
+        Setting::RecoveredFrom(Timestamp(7)),
+        Setting::Scanned,
+        Setting::Unconfirmed,
+        Setting::DeltaHistory(history.into()),
+    ];
+    let all = [
+        encode(&commands.map(|it| CommandBody::Recovery(Box::new(it)))),
+        encode(&holds.map(Setting::Held)),
+        encode(&settings),
+        encode(&VolumeWork::BringBack { replaced_at: Timestamp(8) }),
+    ];
+    expect![[r#"
+        5e005e011002020202020202020202020202020202030020010101010101010101010101010101010101010101010101010101010101010104022001010101010101010101010101010101010101010101010101010101010101010310030303030303030303030303030303035e021002020202020202020202020202020202030910050505050505050505050505050505050a10020202020202020202020202020202020b10030303030303030303030303030303035e0310020202020202020202020202020202025e0408005e052001010101010101010101010101010101010101010101010101010101010101011002020202020202020202020202020202
+        0e000e010e0210020202020202020202020202020202020e030e040e050e060e070e080001100303030303030303030303030303030300
+        0b070c0d0f010106011002020202020202020202020202020202
+        0908"#]].assert_eq(&all.map(|bytes| hex(&bytes)).join("\n"));
+}
