@@ -186,10 +186,11 @@ async fn select<'a>(call: &Call, fleet: &'a Fleet) -> Result<Vec<Located<'a>>, P
 
 /// Also returns an error text for each datastore that could not be read.
 async fn find_all<'a>(api: &Api, fleet: &'a Fleet) -> (Vec<Located<'a>>, Vec<String>) {
-    let read = |on| async move { (on, ask::<Vec<ReplacedDisk>>(api, fleet, on, DiskRequest::ListReplaced).await) };
-let reads: Vec<_> = fleet.datastores().map(read).collect();
-    let mut responses =
-        stream::iter(reads).buffer_unordered(CONCURRENCY);
+    let read = |on| async move {
+        (on, ask::<Vec<ReplacedDisk>>(api, fleet, on, DiskRequest::ListReplaced).await)
+    };
+    let reads: Vec<_> = fleet.datastores().map(read).collect();
+    let mut responses = stream::iter(reads).buffer_unordered(CONCURRENCY);
     let (mut disks, mut warnings) = (Vec::new(), Vec::new());
     while let Some((datastore, response)) = responses.next().await {
         match response {

@@ -6,7 +6,7 @@ use super::volumes::{find_with_snapshots, send_result};
 use super::{StreamContext, reachable_datastore, refuse};
 use crate::replaced_disks::{self, check_mounted, names_in};
 use crate::vm::copy_markers::{DELTA_FILE, INCOMING_FILE};
-use crate::volumes::{self, blocking, DISK_FILE, markers};
+use crate::volumes::{self, DISK_FILE, blocking, markers};
 use berth_model::cluster::host::Accelerator;
 use berth_model::recovery::FoundDisk;
 use berth_model::stream::{DiskRequest, StreamRefusal};

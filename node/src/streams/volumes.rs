@@ -3,8 +3,8 @@
 
 use super::{StreamContext, StreamEnd, close, disk_usage, reachable_datastore, refuse, send};
 use crate::streams::volume_jobs;
-use crate::volumes::{self, blocking};
 use crate::volumes::job_client::JobClient;
+use crate::volumes::{self, blocking};
 use berth_model::stream::{
     DATA_MAX, FromNode, OutputStream, StreamRefusal, ToNode, VolumeStreamRequest,
 };

@@ -78,7 +78,8 @@ pub async fn overwrite_from_raw(
         tokio::fs::metadata(raw).await.map_err(LaunchError::io("read", raw))?.len().to_string();
     let (source, target) = (raw.to_string_lossy(), volumes::without_backing_file(copy, true));
     let resize = ["resize", "-q", "--shrink", &target, &size];
-    let convert = ["convert", "-q", "-n", "--target-is-zero", "-f", "raw", &source, &target];
+    let convert =
+        ["convert", "-q", "-n", "--target-is-zero", "-f", "raw", "-O", "qcow2", &source, &target];
     for arguments in [&resize[..], &convert[..]] {
         let done = program::output(image_tool, "qemu-utils", arguments).await;
         done.map_err(|error| delta::detect_datastore_full(error, copy))?;
