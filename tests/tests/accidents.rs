@@ -85,18 +85,25 @@ fn disks_outlive_restores_and_failovers() {
     docker(&cell, "run -d --name app -m 64m --stop-timeout 0 busybox sleep 3600");
     shell(&cell, "exec app", "echo own >/f; sync");
     docker(&cell, "stop app");
+    exchange(&cell, "read", "old");
     let backup = cell.state.path().join("cell.backup").display().to_string();
     berth(&cell, &format!("backup {backup}"));
     berth(&cell, "migrate app --datastore h1-local");
     berth(&cell, "volume move data --to h2-local");
     exchange(&cell, "newer", "new");
+    docker(&cell, "run -m 64m -v read:/d:ro busybox true");
+    docker(&cell, "run -d --name holder -m 64m -v data:/d busybox sleep 3600");
+    berth(&cell, "volume snapshot data attached");
     cell.restore(&backup, |_| ());
+    docker(&cell, "rm -f holder");
+    berth(&cell, "volume restore data --snapshot attached");
     docker(&cell, "start app");
     assert_eq!(docker(&cell, "exec app cat /f"), "own");
     assert_eq!(exchange(&cell, "data", "-"), "last");
     docker(&cell, "volume prune -af");
     assert!(berth(&cell, "hold ls").contains("volume/default/newer"));
     assert_eq!(exchange(&cell, "newer", "-"), "new");
+    assert_eq!(exchange(&cell, "read", "-"), "old");
 
     claim("a delta disk that a failover replaced can be brought back");
     let state = cell.state.path().display();

@@ -86,7 +86,7 @@ async fn release(call: Call) -> Result<HttpResponse, Problem> {
     if let Some(id) = ids.iter().find(|id| !is_known(id)) {
         return Err(Problem::not_found(format!("there is no hold `{id}`")));
     }
-    let (mut items, mut refusal) = (Vec::new(), None);
+    let (mut items, mut refusal, count) = (Vec::new(), None, chosen.len());
     for (record, view) in chosen {
         let body = CommandBody::Recovery(Box::new(RecoveryCommand::Release { record, datastore }));
         match write.submit(&call.api, EndpointId::SYSTEM, &view.id, body).await {
@@ -95,7 +95,7 @@ async fn release(call: Call) -> Result<HttpResponse, Problem> {
         }
     }
     if let Some((id, problem)) = refusal {
-        let detail = format!("released {} holds, but not {id}: {}", items.len(), problem.detail);
+        let detail = format!("released {} of {count} holds; {id}: {}", items.len(), problem.detail);
         return Err(Problem { detail, ..problem });
     }
     Ok(HttpResponse::Ok().json(HoldsView { cell: show::cell_name(&fleet), items }))
@@ -157,7 +157,13 @@ fn describe(fleet: &Fleet, record: &Record, hold: &Hold) -> (&'static str, Strin
         ),
         Hold::DiskMissing => (
             "disk-missing",
-            "its disk was not found, so it was probably removed after the backup; ".to_owned(),
+            match fleet.datastores().any(|it| fleet.needs_scan(it.id)) {
+                true => {
+                    "its disk may be on a datastore that awaits its scan; if the scan finds none, "
+                }
+                false => "its disk was not found, so it was probably removed after the backup; ",
+            }
+            .to_owned(),
             "removes the record",
         ),
         Hold::OtherCopy(other) => {
@@ -200,9 +206,13 @@ fn describe(fleet: &Fleet, record: &Record, hold: &Hold) -> (&'static str, Strin
                 (files.deltas.len(), files.volumes.len(), files.images.len());
             let finding = format!(
                 "it has files without a record (container disks: {deltas}, volumes: {volumes}, \
-                 images: {images}); adopt the volumes and load the images again, or "
+                 images: {images}); adopt the volumes, and create the containers and images again, then "
             );
-            ("unknown-files", finding, "lets berth delete the unused images, and leaves the disks")
+            (
+                "unknown-files",
+                finding,
+                "lets berth delete unused images, and prunes delete unused volumes",
+            )
         }
     }
 }

@@ -85,8 +85,8 @@ pub enum DatastoreError {
     )]
     Unmarked { name: String, path: PathBuf },
     #[error(
-        "datastore `{name}`: {} is not mounted; mount it, or delete {} to create a new, empty \
-         datastore there",
+        "datastore `{name}`: {} is not mounted, or has lost its files; mount it, or delete {} to \
+         create a new, empty datastore there",
         path.display(),
         record.display()
     )]

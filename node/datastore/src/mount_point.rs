@@ -12,8 +12,8 @@ use std::fs;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::{Path, PathBuf};
 
-/// Like [`Datastore::register`], but fails if the directory has no marker file and the file system
-/// that last held the datastore is not mounted.
+/// Like [`Datastore::register`], but fails if the directory has no marker file although this host
+/// has used the datastore. A mount proves nothing: a server can export an empty directory.
 pub(super) fn register(
     options: &DatastoreOptions,
     records: &Path,
@@ -25,11 +25,7 @@ pub(super) fn register(
     let (mounts, recorded_mount) = (mounts::here().unwrap_or_default(), recorded(&record));
     let path = options.path.canonicalize().unwrap_or_else(|_| options.path.clone());
     let current_mount = mounts::holding(&mounts, &path).map(|mount| &mount.point);
-    let is_gone = |recorded_mount: &Path| {
-        path.starts_with(recorded_mount)
-            && current_mount.is_some_and(|current_mount| !current_mount.starts_with(recorded_mount))
-    };
-    if is_unmarked && recorded_mount.as_deref().is_some_and(is_gone) {
+    if is_unmarked && recorded_mount.as_ref().is_some_and(|it| path.starts_with(it)) {
         return Err(DatastoreError::NotMounted { name: options.name.clone(), path, record });
     }
     let datastore = Datastore::register(options)?;
@@ -72,5 +68,8 @@ mod tests {
         register(&options, state.path()).unwrap();
         assert!(options.path.starts_with(recorded(&record).unwrap()));
         assert!(record.symlink_metadata().unwrap().is_file());
+
+        fs::remove_file(bare.path().join(crate::MARKER)).unwrap();
+        assert!(matches!(register(&options, state.path()), Err(DatastoreError::NotMounted { .. })));
     }
 }

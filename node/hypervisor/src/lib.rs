@@ -318,7 +318,7 @@ pub enum LaunchError {
         intact", path.display())]
     VolumeMissing { name: String, path: PathBuf },
     #[error("the container's disk is missing at {}; check its datastore and `berth replaced-disk ls`, \
-        or remove the container and create it again", .0.display())]
+        or remove the container and create it again; check `berth status` first", .0.display())]
     DeltaMissing(PathBuf),
     #[error(
         "QEMU cannot be confined: {0}; fix that, or set `allow_unconfined = true` (`berth up \

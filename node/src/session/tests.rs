@@ -474,7 +474,7 @@ async fn restored_cell_gets_roll_call_answer_before_assignments_apply() {
     link.send(&full_assignment).await.unwrap();
     assert_eq!(next(&mut link).await, FromNode::Obeyed { generation: Generation(3) });
     drop(link);
-    // The node reconnects to a leader from before the restore, and to a cell that nobody recovered.
+    // The node reconnects to a leader from before the restore, and to a cell without a recovery.
     for refused in [0, 6] {
         let (mut link, _) = fixture.accept_node(1).await;
         link.send(&welcome(Incarnation(refused))).await.unwrap();

@@ -19,7 +19,9 @@ use crate::translate::{Invalid, POD_ADVICE, cluster};
 use crate::volumes::create::{self, PlannedVolume};
 use crate::volumes::{place, remove_unused};
 use crate::{Context, OperationError, View};
+use berth_model::Record;
 use berth_model::container::NetworkMode;
+use berth_model::recovery::Hold;
 use berth_model::secret::{SecretKind, SecretMount};
 use berth_model::shared_volume::has_shared_option;
 use berth_model::volume::{DEFAULT_STORE, Mount, StorePlace};
@@ -59,10 +61,15 @@ impl MountPlan {
     pub(super) fn restore_warning(&self, view: &View) -> Option<String> {
         let name = self.new.iter().find_map(|it| it.settings.name.as_ref())?;
         view.fleet.lineage().filter(|it| it.is_recovered)?;
-        view.fleet.datastores().find(|it| view.fleet.needs_scan(it.id))?;
+        let has_unknown = |id| {
+            view.fleet.needs_scan(id)
+                || matches!(view.fleet.hold_on(&Record::Datastore(id)), Some(Hold::Unknown(it)) if !it.volumes.is_empty())
+        };
+        let is_orphan = view.fleet.volume_named(berth_model::EndpointId::SYSTEM, name).is_some();
+        view.fleet.datastores().find(|it| is_orphan || has_unknown(it.id))?;
         Some(format!(
-            "volume {name} is new and empty; if it existed before the cell was restored, its data \
-             is on a datastore that has not returned yet"
+            "volume {name} is new and empty; if it existed before the cell was restored, an operator \
+             can find its data with `berth status`"
         ))
     }
 

@@ -80,7 +80,7 @@ impl<'a> VolumeOwners<'a> {
             || [POD_LABEL, PROJECT_LABEL].iter().any(|it| {
                 volume.meta.labels.contains_key(*it) || volume.creation().labels.contains_key(*it)
             })
-            || self.fleet.is_in_doubt(volume.id);
+            || self.fleet.may_have_unknown_user(volume);
         for (service, spec, name) in &self.named {
             match slot_of(name, &volume.name) {
                 None => {}

@@ -9,6 +9,7 @@ use berth_model::view::{AttentionView, ClusterSummaryView, ReplicasView, Rolling
 use berth_model::{Cluster, ContainerVm, EndpointId, Rule, VmState};
 use berth_scheduler::Fleet;
 use berth_scheduler_core::fleet::Downtime;
+use berth_scheduler_core::fleet::ORPHAN_OF;
 use std::sync::Arc;
 
 const ITEMS_PER_KIND_MAX: usize = 10;
@@ -35,6 +36,7 @@ pub fn of_cell(
         datastores.collect(),
         unscanned_datastores(fleet),
         holds(fleet, EndpointId::SYSTEM),
+        orphans(fleet),
         down_vms(fleet, EndpointId::SYSTEM),
         violated_rules(fleet, EndpointId::SYSTEM),
         fleet.endpoints().filter_map(|endpoint| quota(fleet, endpoint.id)).collect(),
@@ -115,6 +117,14 @@ fn unscanned_datastores(fleet: &Fleet) -> Vec<AttentionView> {
                    host that can read it, or `berth datastore forget`";
     let unscanned = fleet.datastores().filter(|it| fleet.needs_scan(it.id));
     unscanned.map(|it| item(false, "datastore", &it.name, summary)).collect()
+}
+
+fn orphans(fleet: &Fleet) -> Vec<AttentionView> {
+    let summary = "its endpoint was lost in a recovery, so only operators see it; delete it, adopt its \
+                   volumes, and create it again";
+    let orphans =
+        fleet.containers_of(EndpointId::SYSTEM).filter(|vm| vm.labels().contains_key(ORPHAN_OF));
+    orphans.map(|vm| item(false, "container-vm", &vm.name, summary)).collect()
 }
 
 fn holds(fleet: &Fleet, owner: EndpointId) -> Vec<AttentionView> {

@@ -69,8 +69,10 @@ fn select_by_name(mut found: Vec<Volume>, name_or_id: &str) -> Result<Vec<Volume
     match ids.as_slice() {
         [_] => Ok(found),
         [] => {
-            let detail =
-                format!("the store has no volume `{name_or_id}` that is unknown to the cell");
+            let detail = format!(
+                "the store has no volume `{name_or_id}` that is unknown to the cell; look for it in \
+                 `berth get volumes`, or in a store on another datastore"
+            );
             Err(Problem::not_found(detail))
         }
         several => {

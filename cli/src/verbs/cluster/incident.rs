@@ -189,7 +189,9 @@ pub fn evidence(observation: &EvidenceView) -> Vec<String> {
 }
 
 fn remarks(casualty: &CasualtyView) -> String {
-    let fresh = casualty.fresh_delta.then(|| "its delta disk was recreated empty".to_owned());
+    let fresh = casualty
+        .fresh_delta
+        .then(|| "its delta disk was recreated empty (see `berth replaced-disk ls`)".to_owned());
     let overlap = casualty.overlapped_until_ms.map(units::time);
     let overlap = overlap.map(|time| format!("the lost run continued until {time}"));
     let all: Vec<String> = [casualty.waits.clone(), fresh, overlap].into_iter().flatten().collect();

@@ -77,7 +77,9 @@ fn render(first: (&str, String), replicas: Option<&ReplicasView>, view: &Overvie
             "\n{}",
             output::render_table(&["severity", "object", "problem"], rows.collect())
         );
-        text += &more(view.attention.len() as u64 + view.attention_omitted, "`berth ui`");
+        let has_holds = view.attention.iter().any(|item| item.kind == "hold");
+        let commands = if has_holds { "`berth hold ls` and `berth ui`" } else { "`berth ui`" };
+        text += &more(view.attention.len() as u64 + view.attention_omitted, commands);
     }
     text
 }

@@ -108,7 +108,7 @@ pub async fn snapshot_id(
     disk: &Path,
     snapshot: &str,
 ) -> Result<String, LaunchError> {
-    let all = list_snapshots(image_tool, disk).await?;
+    let all = list_snapshots(image_tool, disk, &[]).await?;
     let number =
         all.into_iter().find(|(_, known)| known.name == snapshot).map(|(number, _)| number);
     number.ok_or_else(|| LaunchError::ProgramFailed {
@@ -125,21 +125,20 @@ pub async fn revert(image_tool: &Path, disk: &Path, number: &str) -> Result<(), 
     reverted.map(drop).map_err(|error| in_use(delta::detect_datastore_full(error, disk), disk))
 }
 
-/// A disk's snapshots, oldest first. Empty if the disk is open for writing.
+/// A disk's snapshots, oldest first. The disk may be in use.
 pub async fn snapshots(image_tool: &Path, disk: &Path) -> Result<Vec<VolumeSnapshot>, LaunchError> {
-    match list_snapshots(image_tool, disk).await {
-        Ok(all) => Ok(all.into_iter().map(|(_, snapshot)| snapshot).collect()),
-        Err(LaunchError::DiskInUse(_)) => Ok(Vec::new()),
-        Err(error) => Err(error),
-    }
+    let all = list_snapshots(image_tool, disk, &["--force-share"]).await?;
+    Ok(all.into_iter().map(|(_, snapshot)| snapshot).collect())
 }
 
 /// Lists a disk's snapshots with their qcow2 ids.
 async fn list_snapshots(
     image_tool: &Path,
     disk: &Path,
+    options: &[&str],
 ) -> Result<Vec<(String, VolumeSnapshot)>, LaunchError> {
-    let arguments = ["info", "--output=json", &without_backing_file(disk, false)];
+    let file = without_backing_file(disk, false);
+    let arguments = [&["info", "--output=json"], options, &[&file]].concat();
     let info = program::output(image_tool, "qemu-utils", arguments).await;
     let info = info.map_err(|error| in_use(error, disk))?;
     let read = || {

@@ -100,6 +100,23 @@ async fn answer_with_progress<T: DeserializeOwned>(
 }
 
 #[actix_rt::test]
+async fn snapshot_fails_if_disk_has_older_snapshot_of_that_name() {
+    let host = Host::new().await;
+    let disk = created_volume(&host, 1);
+    let work = VolumeWork::Snapshot { name: "first".to_owned(), keep: 0 };
+    done(&host, &disk, work.clone()).await;
+    let since = Timestamp(berth_node_base::clock::now().0 + 60_000);
+    let volume = Volume { job: Some(VolumeJob { work, since, state: RUNNING }), ..disk.volume };
+    let client = job_client::JobClient::always_connected();
+    let report = execute(&host.context, volume, None, &client).await.unwrap();
+    assert!(
+        matches!(&report.state, JobState::Failed { why } if why.contains("older")),
+        "{report:?}"
+    );
+    assert_eq!(names(&report), ["first"]);
+}
+
+#[actix_rt::test]
 async fn snapshot_retention_prunes_only_snapshots_with_same_name_prefix() {
     let host = Host::new().await;
     let disk = created_volume(&host, 1);
@@ -164,12 +181,13 @@ async fn backup_reports_whether_it_is_incremental_and_restores_to_another_volume
 
     let restore = VolumeWork::Restore { store: store.clone(), backup: backup.clone() };
     let new = planned_volume(&host, 2);
-    for _ in 0..2 {
+    for has_disk in [false, true] {
         // Leave a temporary file behind, as an interrupted restore would.
         fs::create_dir_all(&new.directory).unwrap();
         fs::write(new.directory.join("..restore.qcow2.boot.1.2"), "half").unwrap();
         let report = ask(&host, &new, restore.clone(), RUNNING).await;
-        assert_eq!(report.state, JobState::Done { note: String::new() });
+        let JobState::Done { note } = &report.state else { panic!("{report:?}") };
+        assert_eq!(note.contains("the previous disk is kept"), has_disk, "{note}");
         assert_eq!(report.snapshots, Some(Vec::new()));
         assert_eq!(qcow2::header(&new.path()).unwrap().size, SIZE);
         assert_eq!(fs::read_dir(&new.directory).unwrap().count(), 2, "no temporary file remains");

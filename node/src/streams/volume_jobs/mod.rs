@@ -52,6 +52,8 @@ use tokio::time::Instant;
 /// has the volume attached, for example during an offline inspection.
 const DISK_TIMEOUT: Duration = Duration::from_secs(8);
 const DISK_RETRY: Duration = Duration::from_millis(250);
+/// How far a host's clock may be behind the leader's for a repeated job to recognize its own snapshot.
+const CLOCK_SKEW_MS: u64 = 5000;
 pub(crate) const CANCELLED: &str = "the job was cancelled";
 const TOO_LATE: &str = "the job was cancelled, but the disk may already have been changed";
 
@@ -448,7 +450,15 @@ impl VolumeJobRunner<'_> {
 
     async fn snapshot(&self, disk: &dyn OpenDisk, name: &str, keep: u16) -> JobNote {
         let snapshots = disk.snapshots().await.map_err(failed)?;
-        if !snapshots.iter().any(|snapshot| snapshot.name == name) {
+        let taken_at = snapshots.iter().find(|it| it.name == name).map(|it| it.taken_at.0);
+        let since = self.volume.job.as_ref().map_or(0, |job| job.since.0);
+        // The volume's record can lack a snapshot, for example after a recovery of the cell.
+        if taken_at.is_some_and(|at| at.saturating_add(CLOCK_SKEW_MS) < since) {
+            return Err(
+                format!("the disk has an older snapshot {name}; choose another name").into()
+            );
+        }
+        if taken_at.is_none() {
             if self.cancelled {
                 return Err(VolumeJobError::Failed(CANCELLED.to_owned()));
             }

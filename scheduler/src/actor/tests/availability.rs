@@ -103,8 +103,9 @@ async fn host_that_does_not_reconnect_after_election_is_marked_unresponsive() {
     cell.crash(leader).await;
     nodes[0].kill();
     wait_for(cell.any(), |fleet| {
-        let [gone, back] = [1, 2].map(|n| &fleet.host(host_id(n)).unwrap().state);
-        matches!(gone, HostState::Silent { .. }) && matches!(back, HostState::Connected { .. })
+        let [gone, back] = [1, 2].map(|n| fleet.host(host_id(n)).map(|host| &host.state));
+        matches!(gone, Some(HostState::Silent { .. }))
+            && matches!(back, Some(HostState::Connected { .. }))
     })
     .await;
 }

@@ -57,14 +57,18 @@ impl Fleet {
     ) -> Result<(), Rejection> {
         let vm = self.touchable(at, id)?;
         if !vm.has_ended() && vm.state != VmState::Created {
-            return Err(invalid("container", &vm.name, "stop it before you change its disk"));
+            return Err(invalid(
+                "target",
+                &vm.name,
+                "stop the container before you change its disk",
+            ));
         }
         self.check_not_migrating(vm, "change the disk of")?;
         self.datastore(on).ok_or(Rejection::NoSuchDatastore(on))?;
         if self.has_leftover_on(on, id) {
             let rule =
                 "a host is still clearing its earlier disk on that datastore; try again later";
-            return Err(invalid("container", &vm.name, rule));
+            return Err(invalid("target", &vm.name, rule));
         }
         let old = vm.datastore;
         self.point_to_delta(at, id, on);

@@ -174,9 +174,11 @@ impl Fleet {
     /// Removes the record of a container VM or volume that was removed after the backup.
     fn forget_diskless(&mut self, at: ApplyContext, record: &Record) -> Result<(), Rejection> {
         if let Some(unread) = self.datastores().find(|it| self.needs_scan(it.id)) {
-            let rule =
-                "it has not been scanned, and may have the disk; bring it back, or forget it";
-            return Err(invalid("datastore", &unread.name, rule));
+            let rule = format!(
+                "datastore {} has not been scanned; bring it back, or forget it",
+                unread.name
+            );
+            return Err(invalid("hold to release yet", "disk-missing", &rule));
         }
         if let Record::ContainerVm(id) = record {
             self.remove_container(at, *id, false)?;

@@ -133,6 +133,17 @@ impl Fleet {
             && !vm.task().is_some_and(is_held)
     }
 
+    /// Whether a container that the backup lacks may mount the volume, if only to read it.
+    pub fn may_have_unknown_user(&self, volume: &berth_model::Volume) -> bool {
+        let hides_containers = |id| {
+            self.needs_scan(id) || self.unknown_files(id).is_some_and(|it| !it.deltas.is_empty())
+        };
+        self.is_in_doubt(volume.id)
+            || self.recovered_from().is_some()
+                && !self.is_newer_than_restore(&volume.meta)
+                && self.datastores.keys().copied().any(hides_containers)
+    }
+
     /// Whether the volume may hold data that is newer than its record and the records of its users.
     pub fn is_in_doubt(&self, id: berth_model::VolumeId) -> bool {
         let record = Record::Volume(id);
