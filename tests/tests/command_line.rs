@@ -117,7 +117,7 @@ fn check_apply(cell: &Cell) {
     assert!(refused.stderr.contains("cell.yaml:5: quota.container_vms: "), "{refused:?}");
 
     for (text, error) in [
-        ("kind: cluster\n\tname: a\n", "indent with spaces"),
+        ("kind: cluster\n\tname: a\n", "cell.yaml:2: found a tab; indent with spaces"),
         ("kind: cluster\nname: a\n\x1a", "cell.yaml:3: remove the control character"),
         (
             "kind: rule\nname: a\nrule: {kind: apart, scope: host}\nlabels:\n  a b: c\n",

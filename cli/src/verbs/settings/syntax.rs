@@ -92,6 +92,17 @@ fn documents(
     all.map(|all| all.into_iter().map(|document| document.0).collect()).map_err(|error| {
         let location = error.location().or_else(|| start_of(text, stream.next.checked_sub(1)?));
         let line = location.and_then(|location| usize::try_from(location.line()).ok());
+        // The parser blames a tab on the value before it.
+        let mut rest = text.lines().zip(1..).skip(line.unwrap_or(0));
+        if error.to_string().contains("found a tab")
+            && let Some((source, line)) =
+                rest.find(|(it, _)| it.trim_start_matches(' ').starts_with('\t'))
+        {
+            return SyntaxError {
+                line: Some(line),
+                message: format!("found a tab{}", hint(source)),
+            };
+        }
         let source = line.and_then(|line| text.lines().nth(line.saturating_sub(1)));
         SyntaxError { line, message: format!("{error}{}", hint(source.unwrap_or_default())) }
     })
