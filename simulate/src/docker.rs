@@ -5,6 +5,7 @@
 
 use crate::report::BenchReport;
 use std::process::Stdio;
+use std::time::{Duration, Instant};
 use tokio::process::Command;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -50,10 +51,24 @@ impl Docker {
         let containers = self.remove(&containers, &["rm", "-f"]).await;
         // Remove the volumes even if removing the containers failed, for example because a
         // container was already removed after an interrupt.
-        let volumes = self.remove(&["volume", "ls", "-q"], &["volume", "rm"]).await;
+        let volumes = self.remove_volumes().await;
         let networks = ["network", "ls", "--format", "{{.Name}}"];
         let networks = self.remove(&networks, &["network", "rm"]).await;
         containers.and(volumes).and(networks)
+    }
+
+    /// Waits up to a minute for a snapshot or backup that an interrupt left running.
+    async fn remove_volumes(&self) -> Result<(), DockerError> {
+        let deadline = Instant::now() + Duration::from_secs(60);
+        loop {
+            let removed = self.remove(&["volume", "ls", "-q"], &["volume", "rm"]).await;
+            let has_job =
+                removed.as_ref().is_err_and(|it| it.to_string().contains("volume cancel"));
+            if !has_job || Instant::now() >= deadline {
+                return removed;
+            }
+            tokio::time::sleep(Duration::from_millis(500)).await;
+        }
     }
 
     /// Runs the Docker command `list`, then runs the command `remove` on every listed object whose

@@ -61,7 +61,7 @@ fn volumes_read_back_as_created_and_outlive_prunes_while_they_have_an_owner() {
 #[test]
 fn disks_outlive_restores_and_failovers() {
     let _claims = Claims::begin();
-    let mut cell = Cell::up_with("ad", 31_200, &words(SHAPE));
+    let mut cell = Cell::up_with("ad", 31_200, &words(SHAPE.trim_end_matches(" --spares 0")));
     cell.docker(1).load(&["busybox"]);
     berth(&cell, "ha set default --lease-seconds 10");
 
@@ -123,8 +123,9 @@ fn disks_outlive_restores_and_failovers() {
     let directory =
         cell.datastore("h1-local").join("containers").join(docker(&cell, "inspect -f {{.Id}} app"));
     std::fs::remove_dir_all(directory).expect("the container's directory");
-    for line in ["cp app:/f -", "start app", "start app"] {
-        refused(&cell, line, "disk is missing");
+    refused(&cell, "cp app:/f -", "disks could not be opened");
+    for _ in 0..2 {
+        refused(&cell, "start app", "disk is missing");
     }
 }
 
