@@ -24,7 +24,7 @@ commands:
   test FILTERS             run the tests whose names contain one of FILTERS
   test --quick             check formatting, and run the lints and the tests without fixtures
   test --full              run every test
-  test --share N           run share N, 1 to 7, of what --full adds; `commit` chooses one from the
+  test --share N           run share N, 1 to 8, of what --full adds; `commit` chooses one from the
                            hash of HEAD
   test --long [FILTERS]    run every test with higher counts and durations; takes hours, in the
                            parts listed below
@@ -264,7 +264,7 @@ mod tests {
     fn share_option_must_be_in_range_and_conflicts_with_full_and_filters() {
         let options = TestOptions { length: Length::Share(5), ..TestOptions::default() };
         assert_eq!(parse("test --share 5").unwrap(), Command::Test { install: true, options });
-        for invalid in ["", "0", "8", "one", "1 --share 2", "1 --full", "1 redis"] {
+        for invalid in ["", "0", "9", "one", "1 --share 2", "1 --full", "1 redis"] {
             assert!(parse(&format!("test --share {invalid}")).is_err(), "{invalid}");
         }
     }

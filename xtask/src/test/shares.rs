@@ -12,7 +12,7 @@ use crate::cargo::Workspace;
 use crate::process::{capture, command};
 use crate::seaweedfs;
 
-pub const SHARES: [&[Part]; 7] = [
+pub const SHARES: [&[Part]; 8] = [
     &[tests("storage", "", Tests::Listed(STORAGE))],
     &[tests("fleet", "", Tests::Listed(FLEET))],
     &[
@@ -23,17 +23,16 @@ pub const SHARES: [&[Part]; 7] = [
     &[tests("services", "", Tests::Listed(SERVICES))],
     &[tests("engines", "", Tests::Listed(ENGINES))],
     &[tests("QEMU 10", "", Tests::Listed(ON_QEMU_10))],
+    &[tests("recovery", "", Tests::Listed(RECOVERY))],
 ];
 
 const STORAGE: &[&str] = &[
-    "accidents::disks_",
     "bench::storage_bench",
     "databases::",
     "durability::",
     "pushed_files::",
     "full_disk::",
     "migration_with_disks::",
-    "released_state::cell_starts_from",
     "shared_volumes::",
     "volume_jobs::",
     "volumes::volume_is_adopted",
@@ -52,7 +51,6 @@ const FLEET: &[&str] = &[
     "migration::",
     "networks::",
     "placement::",
-    "random_user::restore::",
     "restore::",
     "tenants::",
     "trust::",
@@ -79,13 +77,16 @@ const SERVICES: &[&str] = &["placement_api::field_boundary", "services::"];
 /// The tests that run a Docker Engine in a guest.
 const ENGINES: &[&str] = &["builds::", "compose_data::project_in_a_pod"];
 
+const RECOVERY: &[&str] =
+    &["accidents::disks_", "random_user::restore::", "released_state::cell_starts_from"];
+
 /// The tests of other shares that use QEMU's block jobs or migration. They run again on QEMU 10.
 pub const ON_QEMU_10: &[&str] =
     &["accidents::disks_", "migration::", "migration_with_disks::", "volume_jobs::"];
 
 /// The tests of all shards, in the entry format of [`Tests::Listed`].
 pub fn listed() -> Vec<&'static str> {
-    [STORAGE, FLEET, WORKLOADS, INTERFACES, SERVICES, ENGINES].concat()
+    [STORAGE, FLEET, WORKLOADS, INTERFACES, SERVICES, ENGINES, RECOVERY].concat()
 }
 
 /// Picks a test shard from the commit hash of `HEAD`, and returns its number, counted from 1.
@@ -107,7 +108,7 @@ mod tests {
     fn every_test_shard_is_selected_by_some_commit_hash() {
         let shares =
             ["0000f", "0001f", "0002f", "0003f", "0004f", "0005f", "0006f", "fffff"].map(of_commit);
-        assert_eq!(shares, [1, 2, 3, 4, 5, 6, 7, 2].map(Some));
+        assert_eq!(shares, [1, 2, 3, 4, 5, 6, 7, 8].map(Some));
         assert_eq!(of_commit("HEAD"), None);
     }
 }
