@@ -5,7 +5,7 @@
 
 use crate::report::BenchReport;
 use std::process::Stdio;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::process::Command;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -57,14 +57,14 @@ impl Docker {
         containers.and(volumes).and(networks)
     }
 
-    /// Waits up to a minute for a snapshot or backup that an interrupt left running.
+    /// Waits about a minute for a snapshot or backup that an interrupt left running.
     async fn remove_volumes(&self) -> Result<(), DockerError> {
-        let deadline = Instant::now() + Duration::from_secs(60);
+        let mut retries = 0..120;
         loop {
             let removed = self.remove(&["volume", "ls", "-q"], &["volume", "rm"]).await;
             let has_job =
                 removed.as_ref().is_err_and(|it| it.to_string().contains("volume cancel"));
-            if !has_job || Instant::now() >= deadline {
+            if !has_job || retries.next().is_none() {
                 return removed;
             }
             tokio::time::sleep(Duration::from_millis(500)).await;
