@@ -32,7 +32,7 @@ fn read<T: DeserializeOwned>(body: &[u8]) -> Result<(), String> {
 }
 
 /// The body deserializer of each operation, by operation id.
-const READERS: [(&str, Reader); 59] = [
+const READERS: [(&str, Reader); 62] = [
     ("askCapacity", read::<CapacityRequest>),
     ("createCluster", read::<ClusterRequest>),
     ("createContainerVm", read::<view::ContainerVmOptions>),
@@ -92,6 +92,9 @@ const READERS: [(&str, Reader); 59] = [
     ("createSecret", read::<view::SecretRequest>),
     ("createConfig", read::<view::SecretRequest>),
     ("drainCluster", read::<ClusterDrainRequest>),
+    ("releaseHolds", read::<view::HoldRelease>),
+    ("restoreReplacedDisks", read::<view::ReplacedDiskSelection>),
+    ("deleteReplacedDisks", read::<view::ReplacedDiskSelection>),
 ];
 
 #[test]
