@@ -54,8 +54,8 @@ pub struct Printer {
     timestamps: bool,
     /// The time of the last printed line, and the number of printed lines with that time.
     position: Option<(u64, usize)>,
-    /// Whether a stream has opened, so that a later conflict means that the host was lost.
-    has_connected: bool,
+    /// Whether the container is known to have a log, so that a conflict means that its host is away.
+    has_log: bool,
 }
 
 pub async fn run(arguments: Arguments) -> Result<()> {
@@ -77,6 +77,11 @@ pub fn is_broken_pipe(error: &anyhow::Error) -> bool {
 }
 
 impl Printer {
+    /// Returns a printer for a container that has been seen to run.
+    pub fn after_start() -> Self {
+        Self { has_log: true, ..Self::default() }
+    }
+
     /// Prints lines until the container's run ends. Reconnects if the stream is cut.
     pub async fn follow(&mut self, client: &Client, id: &str) -> Result<()> {
         let mut reconnects = 0;
@@ -85,7 +90,7 @@ impl Printer {
             let Err(error) = self.follow_once(client, id).await else { return Ok(()) };
             let is_cut = error.downcast_ref::<ClientError>().is_some_and(|error| {
                 matches!(error, ClientError::StreamEnded)
-                    || self.has_connected
+                    || self.has_log
                         && (error.is_server_unavailable()
                             || error.problem().is_some_and(|it| it.status == 409))
             });
@@ -104,11 +109,11 @@ impl Printer {
         }
         query.all = query.tail.is_none();
         let open = async || client.follow_logs(id, &query).await;
-        let mut stream = match self.has_connected {
+        let mut stream = match self.has_log {
             true => open().await?,
             false => retry_unavailable(None, open).await?,
         };
-        self.has_connected = true;
+        self.has_log = true;
         let mut repeated = self.position;
         while let Some(line) = stream.next_line().await? {
             if !is_repeated(&mut repeated, line.at_ms) {
@@ -190,6 +195,33 @@ fn parse_since(text: &str) -> Result<u64, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Follows a log whose requests fail with 409 and then with 404, and returns the final status.
+    async fn final_status(mut printer: Printer) -> Option<u16> {
+        use std::io::BufRead as _;
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let server = format!("http://{}", listener.local_addr().unwrap());
+        std::thread::spawn(move || {
+            for status in [409, 404] {
+                let (mut stream, _) = listener.accept().unwrap();
+                io::BufReader::new(&stream).lines().map(Result::unwrap).find(String::is_empty);
+                let body = serde_json::json!({
+                    "type": "", "title": "", "status": status, "detail": "", "code": "", "request_id": "",
+                });
+                let headers = "content-type: application/problem+json\r\nconnection: close";
+                write!(stream, "HTTP/1.1 {status} Error\r\n{headers}\r\n\r\n{body}").unwrap();
+            }
+        });
+        let error =
+            printer.follow(&Client::new(&[server], None).unwrap(), "job").await.unwrap_err();
+        Some(error.downcast_ref::<ClientError>()?.problem()?.status)
+    }
+
+    #[tokio::test]
+    async fn first_log_request_is_retried_only_for_a_container_that_has_run() {
+        assert_eq!(final_status(Printer::after_start()).await, Some(404));
+        assert_eq!(final_status(Printer::default()).await, Some(409));
+    }
 
     #[test]
     fn resumed_stream_skips_only_printed_lines() {

@@ -178,7 +178,7 @@ async fn start(client: &Client, id: &str) -> Option<i32> {
 /// Prints the output until the container has exited, and returns its exit code. Continues with the
 /// next run after a failover.
 async fn follow_to_exit(client: &Client, id: &str) -> Result<i32> {
-    let mut printer = Printer::default();
+    let mut printer = Printer::after_start();
     let mut followed_epoch = None;
     loop {
         let vm = retry_unavailable(None, async || client.container_vm(id).await).await?;
