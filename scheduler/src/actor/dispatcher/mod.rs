@@ -67,6 +67,8 @@ pub(super) struct Dispatcher {
     session_threads: SessionThreads,
     detection: DetectionDriver,
     sessions: BTreeMap<HostId, SessionEntry>,
+    /// Hosts whose last session ended with a refused registration. Their retries are not heartbeats.
+    refused: BTreeSet<HostId>,
     /// Number of the most recent session. Session numbers let the dispatcher ignore messages from a
     /// replaced session.
     last_session_number: u64,
@@ -127,6 +129,7 @@ pub(super) struct NodeActivity {
 pub(super) struct SessionEnded {
     pub host: HostId,
     pub number: u64,
+    pub is_refused: bool,
 }
 
 /// Stops the dispatcher when the scheduler shuts down.
@@ -163,6 +166,7 @@ impl Dispatcher {
             session_threads,
             detection: DetectionDriver::new(fence_commands),
             sessions: BTreeMap::new(),
+            refused: BTreeSet::new(),
             last_session_number: 0,
             synced_index: 0,
             stale: BTreeSet::new(),
@@ -306,6 +310,7 @@ impl Dispatcher {
         }
         self.count_sessions();
         self.liveness.restart([]);
+        self.refused.clear();
         self.stale.clear();
         self.stale_directories.clear();
     }
@@ -443,7 +448,14 @@ impl Handler<Admit> for Dispatcher {
         if let Some(before) = self.sessions.insert(host, session) {
             self.mailbox.post(&before.address, EndSession::Replaced);
         }
-        self.liveness.record_heartbeat(host);
+        // The timer of a connected host is already running.
+        let is_connected = self
+            .fleet()
+            .host(host)
+            .is_some_and(|it| matches!(it.state, HostState::Connected { .. }));
+        if !(self.refused.remove(&host) && is_connected) {
+            self.liveness.record_heartbeat(host);
+        }
         self.count_sessions();
         self.detection.session_opened(host);
         MessageResult(SessionAdmission::Admitted { number, leader_since: self.leader_since })
@@ -467,9 +479,10 @@ impl Handler<Posted<SessionEnded>> for Dispatcher {
     /// Removes the ended node session but keeps the host's heartbeat timer running, because the
     /// node may reconnect before the timeout.
     fn handle(&mut self, posted: Posted<SessionEnded>, _: &mut Self::Context) {
-        let SessionEnded { host, number } = posted.message;
+        let SessionEnded { host, number, is_refused } = posted.message;
         if self.sessions.get(&host).is_some_and(|session| session.number == number) {
             self.sessions.remove(&host);
+            self.refused.extend(is_refused.then_some(host));
             self.count_sessions();
         }
     }

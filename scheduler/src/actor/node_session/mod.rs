@@ -107,6 +107,8 @@ pub(super) struct NodeSession {
 enum NodeSessionState {
     Registering,
     Registered,
+    /// Over, because the cell rejected the registration.
+    Refused,
     Over,
 }
 
@@ -212,6 +214,7 @@ impl NodeSession {
                 actor.shared.metrics.registrations_refused.inc();
                 actor.send(FromScheduler::Refused { reason: rejection.to_string() }, context);
                 actor.end("closed", context);
+                actor.state = NodeSessionState::Refused;
             }
             Err(error @ ProposeFailure::Raft(_)) => {
                 tracing::warn!(host = %actor.host, %error, "cannot commit a node registration");
@@ -258,7 +261,7 @@ impl NodeSession {
 
     /// Ends the session. Queued messages are still sent before the link is closed.
     fn end(&mut self, reason: &str, context: &mut Context<Self>) {
-        if self.state != NodeSessionState::Over {
+        if !matches!(self.state, NodeSessionState::Refused | NodeSessionState::Over) {
             self.state = NodeSessionState::Over;
             self.shared.metrics.session_ended(reason);
         }
@@ -275,7 +278,8 @@ impl Actor for NodeSession {
 
     fn stopped(&mut self, _: &mut Self::Context) {
         if self.number != 0 {
-            let ended = SessionEnded { host: self.host, number: self.number };
+            let is_refused = self.state == NodeSessionState::Refused;
+            let ended = SessionEnded { host: self.host, number: self.number, is_refused };
             self.mailbox.post(&self.shared.dispatcher, ended);
         }
     }

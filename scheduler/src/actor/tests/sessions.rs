@@ -43,6 +43,20 @@ async fn invalid_registration_is_refused_with_reason() {
 }
 
 #[actix_rt::test]
+async fn host_whose_registrations_are_refused_becomes_unresponsive() {
+    let cell = TestCell::started(1).await;
+    let mut node = FakeNode::start(&cell, host_id(1), facts(1, "main", &[100]));
+    wait_for(cell.any(), |fleet| is_connected(fleet, 1)).await;
+    node.kill();
+    let mut misconfigured = FakeNode::start(&cell, host_id(1), facts(1, "nowhere", &[100]));
+    wait_for(cell.any(), |fleet| is_silent(fleet, 1)).await;
+    assert!(misconfigured.with_host(|machine| machine.refusals.len()) > 1);
+    misconfigured.kill();
+    node.resume();
+    wait_for(cell.any(), |fleet| is_connected(fleet, 1)).await;
+}
+
+#[actix_rt::test]
 async fn handshake_requires_node_role_host_id_and_registration() {
     let cell = TestCell::started(1).await;
     let address = cell.node_addresses()[0];
