@@ -15,6 +15,7 @@ use crate::rolling::RollingMaintenance;
 use crate::service::Task;
 use crate::units::{Bytes, MilliCpus, Timestamp};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// The key of a record that can have an [`Extension`]. The order of the variants is the stored
@@ -107,6 +108,9 @@ settings! {
     Unconfirmed: SAFEGUARDS for [Record::ContainerVm(_)];
     Held(Hold): SAFEGUARDS for [_];
     DeltaHistory(Arc<DeltaHistory>): SAFEGUARDS for [Record::ContainerVm(_)];
+    /// The container VMs whose earlier delta disk the host must keep instead of delete. They may have
+    /// been removed since.
+    KeptDeltas(Arc<BTreeSet<ContainerId>>): SAFEGUARDS for [Record::Host(_)];
 }
 
 impl Setting {
@@ -211,6 +215,10 @@ impl Extension {
 
     pub fn hold(&self) -> Option<&Hold> {
         value!(self, Held)
+    }
+
+    pub fn kept_deltas(&self) -> Option<&BTreeSet<ContainerId>> {
+        value!(self, KeptDeltas).map(AsRef::as_ref)
     }
 
     pub fn delta_history(&self) -> Option<&DeltaHistory> {

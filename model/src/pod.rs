@@ -21,3 +21,12 @@ impl ContainerVm {
         self.spec.labels.get(POD_LABEL) == Some(&self.name) && self.is_privileged()
     }
 }
+
+impl crate::Volume {
+    /// Whether the volume holds the data of a pod, which may have been removed.
+    pub fn is_of_pod(&self) -> bool {
+        [POD_LABEL, PROJECT_LABEL].iter().any(|label| {
+            self.meta.labels.contains_key(*label) || self.creation().labels.contains_key(*label)
+        })
+    }
+}

@@ -2,9 +2,9 @@
 //!
 //! The fleet has no record of them, so they also outlive a restore of the cell.
 
-use crate::{Bytes, ContainerId, ContainerVm, DatastoreId, Epoch, Timestamp, VmState, VolumeId};
+use crate::{Bytes, ContainerId, ContainerVm, Epoch, Timestamp, VmState, VolumeId};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+
 use std::fmt;
 
 pub const RETENTION_DAYS: u64 = 7;
@@ -41,8 +41,8 @@ pub struct DeltaHistory {
     pub is_blank: bool,
     /// The disk's epoch at the scan after the last restore.
     pub found: Option<Epoch>,
-    /// The datastores on which an earlier disk must be kept instead of deleted.
-    pub replaced_on: BTreeSet<DatastoreId>,
+    /// Whether an operator has chosen the disk since a failover last replaced it.
+    pub is_chosen: bool,
 }
 
 impl ReplacedDiskId {

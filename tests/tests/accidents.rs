@@ -114,7 +114,10 @@ fn disks_outlive_restores_and_failovers() {
     });
     berth(&cell, &format!("host revive h1 --state {state}"));
     docker(&cell, "stop app");
+    let is_labelled = || docker(&cell, "inspect app").contains("berth.delta-replaced");
+    assert!(is_labelled());
     bring_back(&cell, "default/app");
+    assert!(!is_labelled());
     docker(&cell, "start app");
     assert_eq!(docker(&cell, "exec app cat /f"), "own");
 

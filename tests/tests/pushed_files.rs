@@ -154,6 +154,30 @@ fn pushed_files_match_model_over_random_steps() {
             walk.await_either(&walk.model, &walk.model);
         }
     }
+    check_service_protects_link_target(&walk);
+}
+
+fn check_service_protects_link_target(walk: &Walk) {
+    fs::create_dir_all(walk.path("site/v1/pages")).expect("a directory");
+    std::os::unix::fs::symlink("v1", walk.path("site/current")).expect("a link");
+    walk.berth("files push site").expect_success("files push");
+    let mount = format!("--mount=type=bind,src={},dst=/d,ro", walk.path("site/current").display());
+    walk.docker.ok(&["swarm", "init"]);
+    walk.docker.ok(&[
+        "service",
+        "create",
+        "-d",
+        "--no-resolve-image",
+        "--name=web",
+        "--replicas=0",
+        &mount,
+        "busybox",
+        "top",
+    ]);
+    let refused = walk.berth("files rm --force site/v1");
+    assert!(refused.stderr.contains("spec of service web mounts"), "{refused:?}");
+    walk.docker.ok(&["service", "rm", "web"]);
+    walk.berth("files rm site/v1").expect_success("files rm");
 }
 
 impl Walk {

@@ -102,6 +102,8 @@ fn restored_cell_adopts_running_vms_and_changes_nothing_during_roll_call() {
         docker.ok(&["run", "-d", "--name", name, "-m", "64m", "busybox", "sleep", "3600"]);
     }
 
+    docker.ok(&["create", "--name", "idle", "busybox", "true"]);
+
     // Take the backup under load, through a follower.
     let file = cell.state.path().join("cell.backup");
     let backup = file.to_str().expect("a text path");
@@ -153,8 +155,12 @@ fn restored_cell_adopts_running_vms_and_changes_nothing_during_roll_call() {
             let host = call["hosts"][0].as_str().map(str::to_owned);
             host.filter(|_| only).ok_or_else(|| view.to_string())
         });
-    let refused = docker.run(&["rm", "-f", "one"]);
-    assert!(refused.code != Some(0) && refused.stderr.contains("restored"), "{refused:?}");
+    for command in [&["rm", "-f", "one"][..], &["start", "one"], &["stop", "idle"]] {
+        let refused = docker.run(command);
+        assert!(refused.code != Some(0) && refused.stderr.contains("restored"), "{refused:?}");
+    }
+    let status = command_line::run(&cell, 1, &["status"]).stdout;
+    assert!(status.contains(&format!("berth host give-up {host}")), "{status}");
     assert_eq!(cell.hypervisors(), running, "the running VMs are unaffected");
     command_line::ok(&cell, 1, &["host", "give-up", &host]);
     wait::until(Duration::from_secs(10), "the roll call ends", || {

@@ -12,6 +12,9 @@ pub async fn check_list(admin: &Caller, red: &Caller, blue: &Caller) {
     let labels = json!({"berth-pod": "shop", "berth-pod.project": "store"});
     let body = json!({"Labels": labels, "ExposedPorts": {"80/tcp": {}}, "HostConfig": host});
     let id = red.run("shop", body).await;
+    for name in ["bare-data", "copy-data"] {
+        red.docker("POST /volumes/create", json!({"Name": name})).await.expect(201);
+    }
     for (name, label, privileged) in
         [("bare", "bare", true), ("copy", "shop", true), ("unprivileged", "unprivileged", false)]
     {
@@ -19,6 +22,9 @@ pub async fn check_list(admin: &Caller, red: &Caller, blue: &Caller) {
             json!({"Labels": {"berth-pod": label}, "HostConfig": {"Privileged": privileged}});
         red.create(name, body).await.expect(201);
     }
+
+    // An earlier release's client does not label the volume of its pod.
+    assert_eq!(red.list("/volumes?label=berth-pod%3Dbare", "name").await, ["bare-data"]);
 
     for caller in [red, admin] {
         assert_eq!(caller.list("/pods", "name").await, ["bare", "shop"]);

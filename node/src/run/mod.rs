@@ -123,7 +123,8 @@ pub async fn run_with(
 
     let (listener, stream_address) = listen(&settings)?;
     let registries = Registries::new(settings.registries.clone());
-    let backups = BackupStores::new(&settings.backup_stores).map_err(NodeError::Backups)?;
+    let mut backups = BackupStores::new(&settings.backup_stores).map_err(NodeError::Backups)?;
+    backups.record_mounts(&settings.state_directory);
     let loader = Loader::new(settings.host, &settings.limits, registries, metrics.clone());
     let context = streams::StreamContext {
         tls: tls.clone(),

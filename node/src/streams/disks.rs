@@ -53,7 +53,10 @@ async fn scan(context: &StreamContext, datastore: Arc<Datastore>) -> io::Result<
     let is_simulated = context.hypervisor.accelerator() == Accelerator::Simulated;
     let (mut disks, root) = (Vec::new(), datastore.volumes(""));
     for folder in blocking(move || directories::<String>(&root)).await? {
-        let volumes = find_with_snapshots(context, datastore.clone(), folder.clone()).await?;
+        let (mut volumes, unread) =
+            find_with_snapshots(context, datastore.clone(), folder.clone()).await?;
+        // An empty list would replace the recorded snapshots.
+        volumes.retain(|it| !unread.contains(&it.id));
         let (read, datastore) = (volumes.iter().map(|it| it.id).collect(), datastore.clone());
         disks.extend(volumes.into_iter().map(|it| FoundDisk::Volume(Box::new(it))));
         disks.extend(

@@ -8,12 +8,13 @@ use crate::volumes::{self, blocking};
 use berth_model::stream::{
     DATA_MAX, FromNode, OutputStream, StreamRefusal, ToNode, VolumeStreamRequest,
 };
-use berth_model::{Bytes, ContainerId, DatastoreId, EndpointId, Epoch, Volume};
+use berth_model::{Bytes, ContainerId, DatastoreId, EndpointId, Epoch, Volume, VolumeId};
 use berth_node_base::qcow2;
 use berth_node_datastore::Datastore;
 use berth_node_hypervisor::{DISK_FILE, qemu};
 use berth_wire::link::{Link, LinkSender};
 use berth_wire::{codec, nfs};
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::io;
 use std::net::Ipv4Addr;
@@ -66,7 +67,7 @@ pub async fn serve(
         }
         (VolumeStreamRequest::Find, Ok(datastore)) => {
             let found = find_with_snapshots(context, datastore, folder);
-            send_result(link, async { Ok(codec::encode(&found.await?)) }).await
+            send_result(link, async { Ok(codec::encode(&found.await?.0)) }).await
         }
     }
     Ok(())
@@ -78,7 +79,7 @@ pub async fn list_backups(
     store: &str,
     endpoint: EndpointId,
 ) -> Result<(), StreamRefusal> {
-    let backups = match context.backups.get(store) {
+    let backups = match context.backups.mounted(store).await {
         Ok(backups) => backups,
         Err(why) => return refuse(link, StreamRefusal::Other(why)).await,
     };
@@ -143,21 +144,25 @@ async fn work(
     close(sender, end.map_or_else(|end| end, |()| StreamEnd::End)).await;
 }
 
+/// Returns the volumes in a folder, and the IDs of those whose snapshots could not be read. The cell
+/// learns those snapshots from the report of the volume's next job.
 pub(super) async fn find_with_snapshots(
     context: &StreamContext,
     datastore: Arc<Datastore>,
     folder: String,
-) -> io::Result<Vec<Volume>> {
+) -> io::Result<(Vec<Volume>, BTreeSet<VolumeId>)> {
     let (find_datastore, find_folder) = (datastore.clone(), folder.clone());
     let mut found = blocking(move || volumes::find(&find_datastore, &find_folder)).await?;
+    let mut unread = BTreeSet::new();
     for volume in &mut found {
         let disk = datastore.volume(&folder, volume.id).join(DISK_FILE);
         let header_path = disk.clone();
-        let header = blocking(move || qcow2::header(&header_path)).await;
-        if !header.is_ok_and(|header| header.has_snapshots) {
-            continue;
-        }
-        match qemu::snapshots(&context.image_tool, &disk).await {
+        let snapshots = match blocking(move || qcow2::header(&header_path)).await {
+            Ok(header) if !header.has_snapshots => continue,
+            Ok(_) => qemu::snapshots(&context.image_tool, &disk).await.map_err(io::Error::other),
+            Err(error) => Err(error),
+        };
+        match snapshots {
             Ok(mut snapshots) => {
                 let left_out = volume_jobs::retain_storable(&mut snapshots);
                 if left_out > 0 {
@@ -166,13 +171,13 @@ pub(super) async fn find_with_snapshots(
                 }
                 volume.snapshots = snapshots;
             }
-            // Only log the failure: the cell learns the volume's snapshots from the report of its
-            // next job.
-            Err(error) => tracing::warn!(volume = %volume.id, %error,
-                "cannot list the snapshots of a volume"),
+            Err(error) => {
+                tracing::warn!(volume = %volume.id, %error, "cannot list the snapshots of a volume");
+                unread.insert(volume.id);
+            }
         }
     }
-    Ok(found)
+    Ok((found, unread))
 }
 
 /// Runs `work` and sends its output, if any, followed by the end of the stream.

@@ -50,12 +50,12 @@ fn orphaned_disks(fleet: &Fleet, host: HostId) -> impl Iterator<Item = (Containe
         fleet.leftovers_on(host).filter(move |(id, on)| reaches(*on) && !is_in_use(*id, *on));
     // An older node would delete a disk that must be kept.
     let keeps = fleet.host(host).is_some_and(|it| it.facts.labels.contains_key(KEEPS_DISKS_LABEL));
-    let reachable = reachable.filter(move |(id, on)| keeps || !fleet.keeps_leftover(*id, *on));
+    let reachable = reachable.filter(move |(id, _)| keeps || !fleet.keeps_leftover(host, *id));
     // The epoch lets the node distinguish the orders for two moves in quick succession.
     reachable.map(move |(id, datastore)| {
         let copy = fleet.last_delta_copy(id).filter(|it| it.manner == Manner::Cold);
         let epoch = match copy {
-            _ if fleet.keeps_leftover(id, datastore) => KEEP_EPOCH,
+            _ if fleet.keeps_leftover(host, id) => KEEP_EPOCH,
             Some(copy) if copy.copies.delta == Some(datastore) => {
                 failed_copy_epoch(migration_token(copy.number).as_bytes())
             }

@@ -17,6 +17,10 @@ fn released_labels_and_values_are_still_honoured() {
     let docker = cell.docker(1);
     docker.run_with_input(&["import", "-", "empty"], Some(&EMPTY_TAR)).expect_success("import");
     docker.ok(&["network", "create", "front"]);
+    docker.ok(&["swarm", "init"]);
+    for kind in ["config", "secret"] {
+        docker.run_with_input(&[kind, "create", "known", "-"], Some(b"text")).expect_success(kind);
+    }
     let create = "create --pull never --label {} empty true";
     let absent = [(create, "berth.absent=1"), (create, "berth.ha=absent")];
     let released = list::hidden("labels");

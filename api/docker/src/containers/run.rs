@@ -28,6 +28,7 @@ pub async fn start(mut call: Call) -> Result<Answer, DockerError> {
 pub async fn stop(call: &Call) -> Result<Answer, DockerError> {
     let view = call.view().await?;
     let target = view.target(&call.name)?;
+    view.fleet.check_no_roll_call()?;
     let can_stop = run::can_stop(target.vm);
     if can_stop {
         run::stop_and_wait(call, target, stop_order(call, target.vm)?).await?;

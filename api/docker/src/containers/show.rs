@@ -65,11 +65,13 @@ fn link_target<'a>(view: &'a View, name: &str) -> Option<&'a ContainerVm> {
     view.container(&id.to_string()).ok()
 }
 
-/// Returns the number of the latest HA incident in which the container got a new, empty delta disk.
+/// Returns the number of the latest HA incident in which the container got a new, empty delta disk,
+/// unless an operator has brought a disk back since.
 fn delta_replaced(view: &View, vm: &ContainerVm) -> Option<u64> {
     let mut incidents = view.fleet.incidents().rev();
     let found = incidents.find(|one| one.casualties.get(&vm.id).is_some_and(|it| it.fresh_delta));
-    found.map(|incident| incident.number)
+    let is_chosen = vm.extension.delta_history().is_some_and(|it| it.is_chosen);
+    found.filter(|_| !is_chosen).map(|incident| incident.number)
 }
 
 /// Returns the container's health. The status is stored in the fleet, but recent check results must

@@ -30,6 +30,7 @@ const GRACE_SECONDS: u32 = 10;
 
 /// Starts a container, and waits until its process runs. Returns false if it was already running.
 pub async fn start(context: &Context, target: Target<'_>) -> Result<bool, OperationError> {
+    target.view.fleet.check_no_roll_call()?;
     let vm = target.vm;
     if vm.is_paused() {
         return Err(OperationError::conflict(

@@ -4,7 +4,6 @@
 
 use crate::translate::service::sample::mounts_of;
 use crate::translate::volume::bind;
-use berth_model::pod::{POD_LABEL, PROJECT_LABEL};
 use berth_model::service::{Service, ServiceSpec};
 use berth_model::volume::Mount;
 use berth_model::{ContainerId, ContainerVm, EndpointId, Rejection, VmState, Volume};
@@ -77,9 +76,7 @@ impl<'a> VolumeOwners<'a> {
             return Some(Owner::Containers(containers));
         }
         let mut has_absent = volume.holds_pushed_files()
-            || [POD_LABEL, PROJECT_LABEL].iter().any(|it| {
-                volume.meta.labels.contains_key(*it) || volume.creation().labels.contains_key(*it)
-            })
+            || volume.is_of_pod()
             || self.fleet.may_have_unknown_user(volume);
         for (service, spec, name) in &self.named {
             match slot_of(name, &volume.name) {

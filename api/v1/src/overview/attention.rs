@@ -33,6 +33,7 @@ pub fn of_cell(
         clusters.iter().filter_map(|summary| cluster(fleet, summary)).collect(),
         stopped_maintenance(fleet),
         hosts(fleet),
+        awaited_hosts(fleet),
         datastores.collect(),
         unscanned_datastores(fleet),
         holds(fleet, EndpointId::SYSTEM),
@@ -110,6 +111,18 @@ fn cluster(fleet: &Fleet, summary: &ClusterSummaryView) -> Option<AttentionView>
         return None;
     };
     Some(item(critical, "cluster", &summary.name, text))
+}
+
+fn awaited_hosts(fleet: &Fleet) -> Vec<AttentionView> {
+    let report = |name: &String| {
+        let summary = format!(
+            "has not answered the roll call; check its node's log, or run `berth host give-up {name}` \
+             if it is lost"
+        );
+        item(false, "host", name, summary)
+    };
+    let awaited = fleet.roll_call().into_iter().flat_map(|call| &call.awaited);
+    awaited.filter_map(|id| Some(report(&fleet.host(*id)?.facts.name))).collect()
 }
 
 fn unscanned_datastores(fleet: &Fleet) -> Vec<AttentionView> {

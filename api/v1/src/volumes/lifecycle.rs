@@ -45,7 +45,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "deleteVolume",
         needs: RequiredAccess::Endpoint(Access::Operator),
         tag: "volumes",
-        summary: "Remove a volume that no container VM mounts, and delete its data.",
+        summary: "Remove a volume that no container VM, service or job uses, and delete its data.",
         parameters: &[
             &[
                 ENDPOINT,

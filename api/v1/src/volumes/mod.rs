@@ -157,7 +157,7 @@ pub const OPERATIONS: &[Operation] = &[
         // without counting against any quota.
         needs: RequiredAccess::Cell(Access::Operator),
         tag: "volumes",
-        summary: "Forget a volume that no container mounts. Its files are kept and can be adopted.",
+        summary: "Forget a volume that is not in use. Its files are kept and can be adopted.",
         parameters: &[&[SPARE], WRITE],
         body: None,
         answers: &[ResponseSpec {

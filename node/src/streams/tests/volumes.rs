@@ -3,7 +3,8 @@
 use super::*;
 use crate::test_host::write_disk;
 use crate::volumes::{claim, describe};
-use berth_model::stream::VolumeStreamRequest;
+use berth_model::recovery::FoundDisk;
+use berth_model::stream::{DiskRequest, VolumeStreamRequest};
 use berth_model::{Bytes, Volume};
 
 async fn ask(host: &Host, ask: VolumeStreamRequest) -> Client {
@@ -12,7 +13,10 @@ async fn ask(host: &Host, ask: VolumeStreamRequest) -> Client {
 }
 
 async fn find(host: &Host) -> Vec<Volume> {
-    let mut client = ask(host, VolumeStreamRequest::Find).await;
+    response(ask(host, VolumeStreamRequest::Find).await).await
+}
+
+async fn response<T: serde::de::DeserializeOwned>(mut client: Client) -> T {
     client.accepted().await;
     let mut all = Vec::new();
     loop {
@@ -54,4 +58,23 @@ async fn volumes_are_listed_measured_and_removed_idempotently() {
         assert!(!disks[0].directory.exists());
     }
     assert_eq!(std::fs::read_dir(host.machine.datastore.trash()).unwrap().count(), 0);
+}
+
+#[actix_rt::test]
+async fn scan_reports_a_volume_with_unreadable_snapshots_as_unreadable() {
+    let host = Host::new().await;
+    let disks = [host.machine.volume(1, 3)];
+    describe(&disks).unwrap();
+    write_disk(&disks[0], Bytes::gib(1), 0);
+    let scan = async || {
+        let request =
+            StreamRequest::Disks { datastore: host.machine.datastore.id, ask: DiskRequest::Scan };
+        response::<Vec<FoundDisk>>(host.ask(request).await).await.remove(0)
+    };
+    assert!(matches!(scan().await, FoundDisk::Volume(_)));
+    // The header now counts one snapshot, and the file has no snapshot table.
+    let mut header = std::fs::read(disks[0].path()).unwrap();
+    header[63] = 1;
+    std::fs::write(disks[0].path(), header).unwrap();
+    assert_eq!(scan().await, FoundDisk::Unreadable(disks[0].volume.id));
 }

@@ -21,7 +21,7 @@ impl VolumeJobRunner<'_> {
         keep: u16,
     ) -> JobNote {
         let bitmap = bitmap_of(store, name);
-        let backups = match self.context.backups.get(store) {
+        let backups = match self.context.backups.mounted(store).await {
             // Cancelling must work on any host that reaches the disk, even if that host lacks the
             // backup store.
             Err(_) if self.cancelled => return cancel_backup(disk, bitmap).await,
@@ -111,7 +111,8 @@ impl VolumeJobRunner<'_> {
         if self.cancelled {
             return Err(VolumeJobError::Failed(CANCELLED.to_owned()));
         }
-        let (backups, endpoint) = (self.context.backups.get(store)?, self.volume.endpoint());
+        let (backups, endpoint) =
+            (self.context.backups.mounted(store).await?, self.volume.endpoint());
         backups.verify(endpoint, backup, self.client).await?;
         Ok(String::new())
     }
@@ -121,7 +122,8 @@ impl VolumeJobRunner<'_> {
             let why = "the job was cancelled, but the backup may already have been deleted";
             return Err(VolumeJobError::Failed(why.to_owned()));
         }
-        let (backups, endpoint) = (self.context.backups.get(store)?, self.volume.endpoint());
+        let (backups, endpoint) =
+            (self.context.backups.mounted(store).await?, self.volume.endpoint());
         let since = self.volume.job.as_ref().map_or(Timestamp(0), |job| job.since);
         self.client.until_disconnected(backups.remove(endpoint, backup, since)).await?;
         Ok(String::new())

@@ -42,7 +42,7 @@ impl VolumeJobRunner<'_> {
         if self.cancelled {
             return Err(VolumeJobError::Failed(TOO_LATE.to_owned()));
         }
-        let (backups, path) = (self.context.backups.get(store)?, disk.path());
+        let (backups, path) = (self.context.backups.mounted(store).await?, disk.path());
         blocking(move || begin(&disk)).await.map_err(failed)?;
         let load = async {
             backups.load(self.volume, backup, &raw, self.client).await?;

@@ -16,6 +16,7 @@
 //! Backups are not encrypted, and scheduling happens elsewhere.
 
 mod chunks;
+mod mount_point;
 mod s3;
 mod store;
 
@@ -23,12 +24,15 @@ pub use store::BackupStore;
 
 use crate::options::BackupStoreOptions;
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// This host's backup stores, by name. Cheap to clone.
 #[derive(Clone)]
 pub struct BackupStores {
     stores: Arc<BTreeMap<String, BackupStore>>,
+    /// The directory that records the mount point of each directory store.
+    mount_records: Option<PathBuf>,
 }
 
 impl BackupStores {
@@ -41,7 +45,33 @@ impl BackupStores {
             let store = store.map_err(|why| format!("backup store {name}: {why}"))?;
             stores.insert(name.clone(), store);
         }
-        Ok(BackupStores { stores: Arc::new(stores) })
+        Ok(BackupStores { stores: Arc::new(stores), mount_records: None })
+    }
+
+    /// Records the mount points of the stores, now and at each use. Does not wait for a hung mount.
+    pub(crate) fn record_mounts(&mut self, state_directory: &Path) {
+        self.mount_records = Some(state_directory.join("backup-mounts"));
+        for name in self.stores.keys() {
+            let (stores, name) = (self.clone(), name.clone());
+            tokio::spawn(async move {
+                if let Err(error) = stores.mounted(&name).await {
+                    tracing::warn!(error, "a backup store is unavailable");
+                }
+            });
+        }
+    }
+
+    /// Like [`Self::get`], but fails while the store's file system is not mounted.
+    pub(crate) async fn mounted(&self, name: &str) -> Result<BackupStore, String> {
+        let store = self.get(name)?;
+        if let (Some(directory), Some(records)) = (store.directory.clone(), &self.mount_records) {
+            let record = records.join(name);
+            let check =
+                tokio::task::spawn_blocking(move || mount_point::check(&directory, &record));
+            let checked = check.await.map_err(|error| error.to_string())?;
+            checked.map_err(|why| format!("backup store {name}: {why}"))?;
+        }
+        Ok(store)
     }
 
     pub fn get(&self, name: &str) -> Result<BackupStore, String> {

@@ -46,7 +46,7 @@ pub struct BackupStore {
     objects: Arc<dyn ObjectStore>,
     root: Path,
     /// The root directory, if the store is a local directory.
-    directory: Option<PathBuf>,
+    pub(super) directory: Option<PathBuf>,
     /// The bucket, if the store is an S3 bucket.
     pub(super) bucket: Option<Arc<Bucket>>,
     /// Secrets to redact from errors. Some servers echo keys in their error messages.

@@ -3,16 +3,20 @@
 use super::routing::{Store, Stores};
 use super::{binds, existing, store, stores, volume};
 use crate::image_prefetch::ImagePrefetcher;
+use crate::translate::service::sample;
+use crate::translate::volume::bind;
 use crate::volumes::owners::VolumeOwners;
 use crate::{Context, OperationError, View};
 use berth_model::files::{StoreRequest, is_within, overlap};
+use berth_model::service::Service;
 use berth_model::{CommandBody, Epoch, Volume, VolumeState};
+use std::collections::BTreeSet;
 
 /// The end of the guest agent's error for a path that its store lacks.
 const NOT_PUSHED: &str = " has not been pushed";
 
-/// Removes pushed files, unless a container mounts them. Also removes the file disks at and below
-/// the paths, except for disks with snapshots or backups.
+/// Removes pushed files, unless a container or service mounts them. Also removes the file disks at
+/// and below the paths, except for disks with snapshots or backups.
 pub async fn remove(
     context: &Context,
     paths: Vec<String>,
@@ -21,7 +25,6 @@ pub async fn remove(
     let (view, cell) = (context.view().await?, context.image_prefetcher());
     let stores = stores(context, existing(context, &view).await?)?;
     let parts = stores.split(&paths);
-    check_no_service(&view, &paths)?;
     check_unmounted(&cell, &view, stores.at(None), &paths).await?;
     for (disk, _) in parts.iter().filter(|(store, _)| store.directory.is_some()) {
         check_unmounted(&cell, &view, disk, &paths).await?;
@@ -40,37 +43,22 @@ pub async fn remove(
     remove_disks(context, &view, &stores, &paths).await
 }
 
-/// Refuses paths that a service mounts, or would after a rollback.
-fn check_no_service(view: &View, paths: &[String]) -> Result<(), OperationError> {
-    for service in view.fleet.services_of(view.endpoint) {
-        let slots = service
-            .specs()
-            .flat_map(|spec| (1..=spec.replicas.max(1)).map(move |slot| (spec, slot)));
-        let slots =
-            slots.filter(|(spec, slot)| *slot == 1 || spec.template.request.contains(".Task.Slot"));
-        let mut sources = slots.flat_map(|(spec, slot)| {
-            let mounts = crate::translate::service::sample::mounts_of(service.id, spec, slot);
-            let aliases = mounts.volumes.into_values().filter_map(|mount| {
-                let known = mount
-                    .volume
-                    .name
-                    .and_then(|name| view.fleet.volume_named(view.endpoint, &name));
-                crate::translate::volume::bind::of(
-                    known.map_or(&mount.volume.options, |it| &it.options),
-                )
-            });
-            mounts.binds.into_values().map(|it| it.source).chain(aliases.map(|it| it.source))
+/// Returns the paths that a service mounts, or would after a rollback.
+fn sources_of(view: &View, service: &Service) -> BTreeSet<String> {
+    let slots =
+        service.specs().flat_map(|spec| (1..=spec.replicas.max(1)).map(move |slot| (spec, slot)));
+    let slots =
+        slots.filter(|(spec, slot)| *slot == 1 || spec.template.request.contains(".Task.Slot"));
+    let sources = slots.flat_map(|(spec, slot)| {
+        let mounts = sample::mounts_of(service.id, spec, slot);
+        let aliases = mounts.volumes.into_values().filter_map(|mount| {
+            let known =
+                mount.volume.name.and_then(|name| view.fleet.volume_named(view.endpoint, &name));
+            bind::of(known.map_or(&mount.volume.options, |it| &it.options))
         });
-        if let Some(source) = sources.find(|it| paths.iter().any(|path| overlap(path, it))) {
-            return Err(OperationError::conflict(format!(
-                "the current or previous spec of service {} mounts {}; update or remove the service \
-                 first",
-                service.name(),
-                source
-            )));
-        }
-    }
-    Ok(())
+        mounts.binds.into_values().map(|it| it.source).chain(aliases.map(|it| it.source))
+    });
+    sources.collect()
 }
 
 async fn check_unmounted(
@@ -80,12 +68,23 @@ async fn check_unmounted(
     paths: &[String],
 ) -> Result<(), OperationError> {
     let mounts_of = |spec| binds::of(spec, Some(from.volume)).into_iter().map(|bind| bind.source);
-    let sources = view.containers().flat_map(|vm| mounts_of(&vm.spec)).collect();
-    let found = binds::follow(cell, from.volume, sources).await?;
+    let services = view.fleet.services_of(view.endpoint);
+    let services: Vec<_> = services.map(|it| (it.name(), sources_of(view, it))).collect();
+    let of_services = services.iter().flat_map(|(_, sources)| sources).cloned();
+    let sources = view.containers().flat_map(|vm| mounts_of(&vm.spec)).chain(of_services);
+    let found = binds::follow(cell, from.volume, sources.collect()).await?;
+    let is_removed = |source: &String| {
+        binds::names(&found, source).any(|name| paths.iter().any(|path| overlap(path, name)))
+    };
+    for (service, sources) in services {
+        if let Some(source) = sources.into_iter().find(is_removed) {
+            return Err(OperationError::conflict(format!(
+                "the current or previous spec of service {service} mounts {source}; update or \
+                 remove the service first"
+            )));
+        }
+    }
     for vm in view.containers() {
-        let is_removed = |source: &String| {
-            binds::names(&found, source).any(|name| paths.iter().any(|path| overlap(path, name)))
-        };
         if let Some(source) = mounts_of(&vm.spec).find(is_removed) {
             return Err(OperationError::conflict(format!(
                 "container {} mounts {source}; remove the container first",

@@ -69,7 +69,7 @@ impl Fleet {
         self.feature_level = to;
         if from < FeatureLevel::SAFEGUARDS && self.has_safeguards() {
             self.keep_all_leftovers(at);
-            self.label_pod_volumes(at);
+            self.containers.clone().keys().for_each(|id| self.label_pod_volume(at, *id));
         }
         self.open_missing_incidents(at);
     }

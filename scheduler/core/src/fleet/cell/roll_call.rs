@@ -173,7 +173,8 @@ impl Fleet {
         }
     }
 
-    pub(in crate::fleet) fn check_no_roll_call(&self) -> Result<(), Rejection> {
+    /// Fails while the states of container VMs are those of the backup.
+    pub fn check_no_roll_call(&self) -> Result<(), Rejection> {
         let Some(roll_call) = &self.roll_call else { return Ok(()) };
         Err(Rejection::RollCall {
             awaited: u32::try_from(roll_call.awaited.len()).unwrap_or(u32::MAX),

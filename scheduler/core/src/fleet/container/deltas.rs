@@ -1,7 +1,7 @@
 //! Changes which delta disk a container VM uses, without copying it.
 //!
-//! Guarantees: a disk that the VM leaves in this way is kept as a replaced disk. Only the disks of
-//! migrations, which have a copy, and those of removed VMs are deleted.
+//! Guarantees: a disk that the VM leaves in this way is kept as a replaced disk. That holds even
+//! if the VM is removed first. Only the disks of migrations, which have a copy, are deleted.
 
 use super::removal::is_connected;
 use crate::fleet::admit::invalid;
@@ -22,15 +22,37 @@ impl Fleet {
             && !self.casualty(vm.id).is_some_and(|(_, it)| it.fresh_delta)
     }
 
-    pub(crate) fn keeps_leftover(&self, id: ContainerId, on: DatastoreId) -> bool {
-        let history = self.container(id).and_then(|vm| vm.extension.delta_history());
-        history.is_some_and(|it| it.replaced_on.contains(&on))
+    pub(crate) fn keeps_leftover(&self, host: HostId, id: ContainerId) -> bool {
+        self.extension(&Record::Host(host)).kept_deltas().is_some_and(|it| it.contains(&id))
+    }
+
+    pub(in crate::fleet) fn set_leftover_kept(
+        &mut self,
+        at: ApplyContext,
+        host: HostId,
+        id: ContainerId,
+        is_kept: bool,
+    ) {
+        if !self.has_safeguards() || self.keeps_leftover(host, id) == is_kept {
+            return;
+        }
+        self.change_extension(at, Record::Host(host), |extension| {
+            let mut kept = extension.kept_deltas().cloned().unwrap_or_default();
+            match is_kept {
+                true => kept.insert(id),
+                false => kept.remove(&id),
+            };
+            match kept.is_empty() {
+                true => extension.remove(SettingKind::KeptDeltas),
+                false => extension.set(Setting::KeptDeltas(Arc::new(kept))),
+            }
+        });
     }
 
     /// Keeps the disks that await deletion, because the reasons for it are unknown or out of date.
     pub(in crate::fleet) fn keep_all_leftovers(&mut self, at: ApplyContext) {
-        for (_, id, on) in self.leftovers().collect::<Vec<_>>() {
-            self.change_delta_history(at, id, |it| it.replaced_on.extend([on]));
+        for (host, id, _) in self.leftovers().collect::<Vec<_>>() {
+            self.set_leftover_kept(at, host, id, true);
         }
     }
 
@@ -38,7 +60,7 @@ impl Fleet {
     pub(in crate::fleet) fn take_over_leftovers(&mut self, at: ApplyContext, heir: HostId) {
         let is_stranded = |(host, id, on): &(HostId, ContainerId, DatastoreId)| {
             self.datastore(*on).is_some_and(|it| it.hosts.contains(&heir))
-                && self.keeps_leftover(*id, *on)
+                && self.keeps_leftover(*host, *id)
                 && self.host(*host).is_some_and(|it| !is_connected(&it.state))
                 && !self.has_leftover(heir, *id)
                 && self.migration_of(*id).is_none()
@@ -73,7 +95,11 @@ impl Fleet {
         let old = vm.datastore;
         self.point_to_delta(at, id, on);
         self.change_delta_history(at, id, |it| {
-            (it.is_blank, it.found) = (false, it.found.or(Some(Epoch(0))))
+            *it = DeltaHistory {
+                is_blank: false,
+                found: it.found.or(Some(Epoch(0))),
+                is_chosen: true,
+            };
         });
         old.into_iter().for_each(|old| self.set_aside_delta(at, id, old));
         self.end_hold(at, Record::ContainerVm(id));
@@ -110,19 +136,27 @@ impl Fleet {
         id: ContainerId,
         on: DatastoreId,
     ) {
-        let Some(vm) = self.container(id) else { return };
-        if vm.datastore == Some(on) || self.migration_of(id).is_some() {
+        let vm = self.container(id);
+        if vm.is_some_and(|vm| vm.datastore == Some(on)) || self.migration_of(id).is_some() {
             return;
         }
         if !self.has_leftover_on(on, id) {
             // A host takes one order for each container VM at a time.
             let hosts = self.hosts_at(on).filter(|host| !self.has_leftover(host.id, id));
+            let last_host = vm.and_then(|vm| vm.last_host);
             let best =
-                hosts.max_by_key(|host| (is_connected(&host.state), Some(host.id) != vm.last_host));
+                hosts.max_by_key(|host| (is_connected(&host.state), Some(host.id) != last_host));
             let Some(host) = best.map(|host| host.id) else { return };
             self.put_leftover(at, host, id, Some(on));
         }
-        self.change_delta_history(at, id, |it| it.replaced_on.extend([on]));
+        for host in self.leftover_hosts(id, on) {
+            self.set_leftover_kept(at, host, id, true);
+        }
+    }
+
+    fn leftover_hosts(&self, id: ContainerId, on: DatastoreId) -> Vec<HostId> {
+        let all = self.leftovers().filter(|(_, of, datastore)| (*of, *datastore) == (id, on));
+        all.map(|(host, ..)| host).collect()
     }
 
     pub(in crate::fleet) fn drop_leftovers_on(
@@ -131,8 +165,7 @@ impl Fleet {
         id: ContainerId,
         on: DatastoreId,
     ) {
-        let own = self.leftovers().filter(|(_, of, datastore)| (*of, *datastore) == (id, on));
-        for (host, ..) in own.collect::<Vec<_>>() {
+        for host in self.leftover_hosts(id, on) {
             self.put_leftover(at, host, id, None);
         }
     }

@@ -159,6 +159,7 @@ impl Fleet {
             meta: at.meta(endpoint, new.labels),
         };
         self.add_container(at, vm);
+        self.label_pod_volume(at, new.id);
         Ok(Change::ContainerCreated { container: new.id })
     }
 

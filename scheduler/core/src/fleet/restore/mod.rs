@@ -23,6 +23,9 @@ use berth_model::{
     HostId, Record, Rejection, Setting, SettingKind, Timestamp,
 };
 
+/// Label of a volume that had to give up its name in a recovery.
+pub(super) const FORMER_NAME: &str = "berth.former-name";
+
 impl Fleet {
     /// Returns `None` until the cell has been created.
     pub fn lineage(&self) -> Option<Lineage> {

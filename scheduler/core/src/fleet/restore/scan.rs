@@ -340,7 +340,10 @@ impl Fleet {
         if self.volume_named(owner, &name).is_none() {
             self.names.volumes.remove(&(owner, found.name.clone()));
             self.names.volumes.insert((owner, name.clone()), id);
-            self.change_volume(at, id, |volume| volume.name = name);
+            self.change_volume(at, id, |volume| {
+                let former = std::mem::replace(&mut volume.name, name);
+                volume.meta.labels.insert(super::FORMER_NAME.to_owned(), former);
+            });
         }
     }
 

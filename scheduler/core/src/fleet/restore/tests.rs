@@ -93,6 +93,12 @@ fn requires_delta(cell: &Cell) -> bool {
     order.unwrap().spec.labels.contains_key(HAS_DELTA_LABEL)
 }
 
+/// Returns the datastores on which hosts must keep an earlier delta disk.
+fn kept(cell: &Cell) -> Vec<berth_model::DatastoreId> {
+    let all = cell.fleet.leftovers().filter(|(host, id, _)| cell.fleet.keeps_leftover(*host, *id));
+    all.map(|(.., on)| on).collect()
+}
+
 fn unmount(cell: &mut Cell, host: u8, store: u8) {
     let mut facts = HostFacts::clone(&cell.fleet.host(host_id(host)).unwrap().facts);
     facts.datastores.remove(&store_id(store));
@@ -135,7 +141,7 @@ fn two_copies_of_equal_epoch_block_the_start_until_an_operator_chooses() {
     }
     start(&mut cell, 1);
     assert_eq!(locations(&cell), [101; 2]);
-    assert!(cell.fleet.keeps_leftover(vm_id(1), store_id(100)));
+    assert_eq!(kept(&cell), [store_id(100)]);
 }
 
 #[test]
@@ -163,6 +169,7 @@ fn newer_volume_takes_its_name_and_a_forgotten_one_is_not_adopted() {
     newer.meta.created_at = Timestamp(cell.time + 1);
     scan(&mut cell, 100, [newer, forgotten].map(|it| FoundDisk::Volume(Box::new(it))).into());
     assert_eq!(cell.fleet.volume_named(ENDPOINT, "data-1").unwrap().id, volume_id(2));
+    assert_eq!(cell.fleet.volume(volume_id(1)).unwrap().meta.labels[super::FORMER_NAME], "data-1");
     assert_eq!(cell.fleet.hold_on(&Record::Volume(volume_id(2))), Some(&Hold::Unclaimed));
     assert_eq!(cell.fleet.unknown_files(store_id(100)).unwrap().volumes, [volume_id(3)].into());
 }
@@ -263,7 +270,7 @@ fn delta_disk_that_a_failover_replaces_is_kept_and_can_be_used_again() {
     cell.exited(1, 2, Epoch(2), 0);
     apply(&mut cell, back).unwrap();
     assert_eq!(cell.fleet.datastore_of(&vm()), Some(store_id(101)));
-    assert!(cell.fleet.keeps_leftover(vm_id(1), store_id(100)));
+    assert_eq!(kept(&cell), [store_id(100)]);
 }
 
 #[test]
@@ -275,4 +282,20 @@ fn roll_call_creates_the_cluster_of_a_newer_host() {
         cell.fleet.roll_call().unwrap().awaited.contains(&host_id(4))
             && cell.fleet.needs_scan(store_id(104))
     );
+}
+
+#[test]
+fn replaced_delta_disk_is_kept_if_its_container_is_removed_before_the_host_returns() {
+    let mut cell = cell();
+    cell.run_labelled(1, 1, 101, "");
+    cell.lose(1);
+    start(&mut cell, 2);
+    cell.exited(1, 2, Epoch(2), 0);
+    cell.apply(CommandBody::RemoveContainer { id: vm_id(1), force: false }).unwrap();
+    cell.discarded(1, 2);
+    assert!(cell.fleet.container(vm_id(1)).is_none());
+    cell.returns(1);
+    assert_eq!(assignment_for(&cell.fleet, host_id(1)).vms[&vm_id(1)].epoch, KEEP_EPOCH);
+    cell.discarded(1, 1);
+    assert!(cell.fleet.extension(&Record::Host(host_id(1))).is_empty());
 }

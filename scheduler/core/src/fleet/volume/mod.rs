@@ -36,9 +36,9 @@ use berth_model::command::NewVolume;
 use berth_model::rejection::NameKind;
 use berth_model::volume::{SIZE_MAX, SIZE_MIN, StorePlace};
 use berth_model::{
-    Bytes, ContainerVm, DatastoreId, DockerAction, DockerEventBody, DockerEventSubject, EndpointId,
-    Epoch, FeatureLevel, HostId, JobState, Rejection, Usage, Volume, VolumeId, VolumePlace,
-    VolumeState, VolumeStore,
+    Bytes, ContainerId, ContainerVm, DatastoreId, DockerAction, DockerEventBody,
+    DockerEventSubject, EndpointId, Epoch, FeatureLevel, HostId, JobState, Rejection, Usage,
+    Volume, VolumeId, VolumePlace, VolumeState, VolumeStore,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -251,15 +251,15 @@ impl Fleet {
         self.put_volume(volume);
     }
 
-    /// Labels the volumes of the pods of earlier releases, so that prunes keep them.
-    pub(super) fn label_pod_volumes(&mut self, at: ApplyContext) {
-        for pod in self.containers.clone().values().filter(|vm| vm.is_pod()) {
-            if let Some(id) =
-                self.volume_named(pod.endpoint(), &format!("{}-data", pod.name)).map(|it| it.id)
-            {
-                let label = (berth_model::pod::POD_LABEL.to_owned(), pod.name.clone());
-                self.redefine_volume(at, id, |volume| volume.meta.labels.extend([label]));
-            }
+    /// Labels the volume of a pod, so that prunes keep it. The clients of earlier releases do not.
+    pub(super) fn label_pod_volume(&mut self, at: ApplyContext, id: ContainerId) {
+        let Some(pod) = self.container(id).filter(|vm| self.has_safeguards() && vm.is_pod()) else {
+            return;
+        };
+        let volume = self.volume_named(pod.endpoint(), &format!("{}-data", pod.name));
+        if let Some(id) = volume.filter(|it| !it.is_of_pod()).map(|it| it.id) {
+            let label = (berth_model::pod::POD_LABEL.to_owned(), pod.name.clone());
+            self.redefine_volume(at, id, |volume| volume.meta.labels.extend([label]));
         }
     }
 

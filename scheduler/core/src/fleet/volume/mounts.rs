@@ -13,6 +13,7 @@
 use super::jobs::check_not_being_overwritten;
 use crate::fleet::admit::invalid;
 use crate::fleet::names::check_name;
+use crate::fleet::restore::FORMER_NAME;
 use crate::fleet::{ApplyContext, Fleet, ORPHAN_OF};
 use berth_model::Record;
 use berth_model::container::NetworkMode;
@@ -267,8 +268,11 @@ impl Fleet {
             endpoint = EndpointId::SYSTEM;
         }
         self.vacate_volume_name(at, &found);
-        let is_free = check_name(NameKind::Volume, &found.name).is_ok()
-            && !self.names.volumes.contains_key(&(endpoint, found.name.clone()));
+        let is_valid = check_name(NameKind::Volume, &found.name).is_ok();
+        let is_free = is_valid && !self.names.volumes.contains_key(&(endpoint, found.name.clone()));
+        if is_valid && !is_free && self.has_safeguards() {
+            labels.insert(FORMER_NAME.to_owned(), found.name.clone());
+        }
         let name = if is_free { found.name } else { format!("found-{}", found.id) };
         let state = match found.state {
             VolumeState::Planned => VolumeState::Planned,

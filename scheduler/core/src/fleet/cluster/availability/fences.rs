@@ -260,9 +260,9 @@ impl Fleet {
             vm.visited &= !tracks_use;
         });
         self.put_leftover(at, host, vm.id, Some(lost));
+        self.set_leftover_kept(at, host, vm.id, true);
         self.change_delta_history(at, vm.id, |it| {
-            (it.is_blank, it.found) = (true, None);
-            it.replaced_on.insert(lost);
+            (it.is_blank, it.found, it.is_chosen) = (true, None, false);
         });
         self.replace_lost_copies(at, vm.id);
         self.emit(at, vm.endpoint(), Subject::ContainerVm(vm.id), FleetEventKind::DeltaReplaced);
@@ -337,10 +337,8 @@ impl Fleet {
         id: ContainerId,
         on: Option<DatastoreId>,
     ) {
-        if let Some(old) = self.availability.stored.leftovers.get(&(host, id)).copied()
-            && Some(old) != on
-        {
-            self.change_delta_history(at, id, |it| it.replaced_on.retain(|other| *other != old));
+        if self.availability.stored.leftovers.get(&(host, id)) != on.as_ref() {
+            self.set_leftover_kept(at, host, id, false);
         }
         let availability = &mut self.availability;
         put(&mut availability.stored.leftovers, &mut availability.derived.hash, (host, id), on);
