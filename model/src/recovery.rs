@@ -21,9 +21,9 @@ pub enum Hold {
     DiskMissing,
     /// This datastore has a second disk with the ID of the container VM or volume.
     OtherCopy(DatastoreId),
-    /// The volume was written after the backup, by a container that the cell does not know.
+    /// No known container mounts the volume, and its owner may be newer than the backup.
     Unclaimed,
-    /// The tasks of this service differ from its spec.
+    /// The tasks of this service do not confirm its spec.
     Tasks,
     /// The drain of this host may have been ended.
     Drain,

@@ -52,6 +52,7 @@ fn volumes_read_back_as_created_and_outlive_prunes_while_they_have_an_owner() {
     let pruned = docker(&cell, "volume prune -af --filter label!=keep");
     assert!(pruned.starts_with("Deleted Volumes:\nunused\n\n"), "{pruned}");
     assert_eq!(docker(&cell, "network prune -f"), "");
+    refused(&cell, "network rm back", "in use by service db");
     refused(&cell, "volume rm old", "previous spec of service db");
     docker(&cell, "volume rm db-3 shop-pod-data");
     docker(&cell, "service update -d --no-resolve-image --label-add a=b db");

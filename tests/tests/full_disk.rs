@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use berth_tests::cell::{Cell, fetch, few_starts};
 use berth_tests::claims::{Claims, claim};
+use berth_tests::command_line;
 use berth_tests::docker::Docker;
 use berth_tests::exposition::Targets;
 use berth_tests::tmpfs::{Tmpfs, put_datastores_on};
@@ -85,6 +86,54 @@ fn full_disk_is_reported_and_stalled_vms_resume_without_loss() {
     docker.ok(&["rm", "writer", "talker"]);
     assert_eq!(docker.ok(&["ps", "-aq"]), "");
     leftovers::await_none(&cell);
+}
+
+#[test]
+fn replaced_disk_is_not_lost_to_an_exchange_on_a_full_datastore_or_to_a_drain() {
+    let disk = Tmpfs::mount(ROOMY_MIB);
+    let options = [&["--hosts", "1", "--replicas", "1"], few_starts()].concat();
+    let cell =
+        Cell::up_prepared_with("fr", 31_800, &options, |state| put_datastores_on(&disk, state));
+    let docker = cell.docker(1);
+    docker.load(&["busybox"]);
+    let berth = |line: &str| command_line::run(&cell, 1, &line.split(' ').collect::<Vec<_>>());
+    let ok = |line: &str| command_line::ok(&cell, 1, &line.split(' ').collect::<Vec<_>>());
+    let field = |line: &str, pointer: &str| {
+        let view: Value = serde_json::from_str(&ok(&format!("{line} -o json"))).expect("JSON");
+        view.pointer(pointer).and_then(Value::as_str).expect("a text").to_owned()
+    };
+    let shell = |script| {
+        docker.ok(&["run", "--rm", "-m", "64m", "-v", "data:/d", "busybox", "sh", "-c", script])
+    };
+    docker.ok(&["volume", "create", "-o", "Capacity=32MB", "data"]);
+    shell("true");
+    ok("volume move data --to h1-local");
+    ok("volume backup data --to backups");
+    let backup = field("volume backups --endpoint default --from backups", "/0/backup");
+    ok(&format!("volume restore data --from backups {backup}"));
+    shell("head -c 16000000 /dev/urandom >/d/f");
+    let id = field("replaced-disk ls", "/items/0/id");
+
+    // A full datastore of this size keeps 5 MiB of replaced disks: the old disk, but not the new.
+    let filler = cell.datastore("shared").join("filler");
+    std::fs::write(&filler, vec![0; 1 << 30]).expect("a large file");
+    disk.shrink_to_free_mib(8);
+    let refused = berth(&format!("replaced-disk restore {id}"));
+    assert!(refused.code == Some(1) && refused.stderr.contains("too full"), "{refused:?}");
+    disk.grow_to_mib(ROOMY_MIB);
+
+    let drain = "datastore drain h1-local --to shared";
+    wait::until(Duration::from_secs(120), "only the replaced disk remains", || {
+        let outcome = berth(drain);
+        if outcome.stderr.contains("it has replaced disks") {
+            Ok(())
+        } else {
+            Err(format!("{outcome:?}"))
+        }
+    });
+    ok(&format!("replaced-disk delete {id}"));
+    ok(drain);
+    assert_eq!(shell("wc -c </d/f"), "16000000");
 }
 
 /// Starts a container that runs `then` on SIGUSR1. Returns once the signal handler is installed.

@@ -176,15 +176,15 @@ fn describe(fleet: &Fleet, record: &Record, hold: &Hold) -> (&'static str, Strin
         }
         Hold::Unclaimed => (
             "unclaimed",
-            "a container that the backup lacks has written it; mount or remove it, or ".to_owned(),
+            "its owner may be newer than the backup; start its container or remove it, or ".to_owned(),
             "lets prunes delete it",
         ),
         Hold::Tasks => (
             "tasks",
-            "its tasks differ from the stored spec, and are neither changed nor replaced; deploy \
-             the current version again, or "
+            "its stored spec may be outdated, so no task is started, changed or replaced; deploy the \
+             current version again, and if the hold remains, "
                 .to_owned(),
-            "rolls the stored spec out, which may be a downgrade",
+            "rolls the stored spec out (a downgrade, if it is outdated)",
         ),
         Hold::Drain => (
             "drain",

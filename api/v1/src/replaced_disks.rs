@@ -114,6 +114,7 @@ async fn restore(call: Call) -> Result<HttpResponse, Problem> {
     let disks = select(&call, &fleet).await?;
     let commands = disks.iter().map(|disk| command(&fleet, disk)).collect::<Result<Vec<_>, _>>()?;
     for ((datastore, disk), command) in disks.iter().zip(commands) {
+        check_exchange(&call.api, &fleet, disk).await?;
         // The record changes first. Until the disk follows, a start fails instead of using another.
         write.submit(&call.api, EndpointId::SYSTEM, &disk.id.to_string(), command).await?;
         if let DiskOwner::Container(_) = disk.id.owner {
@@ -123,6 +124,17 @@ async fn restore(call: Call) -> Result<HttpResponse, Problem> {
         }
     }
     Ok(response(&fleet, &disks, Vec::new()))
+}
+
+/// Refuses to displace a delta disk that its datastore is too full to keep. A volume's job checks
+/// that itself.
+async fn check_exchange(api: &Api, fleet: &Fleet, disk: &ReplacedDisk) -> Result<(), Problem> {
+    let DiskOwner::Container(id) = disk.id.owner else { return Ok(()) };
+    let current = fleet.container(id).and_then(|vm| fleet.datastore(vm.datastore?));
+    let Some(current) = current.filter(|it| disk_host(fleet, it.id).is_some()) else {
+        return Ok(());
+    };
+    ask(api, fleet, current, DiskRequest::CheckDeltaExchange(disk.id)).await.map_err(conflict)
 }
 
 async fn delete(call: Call) -> Result<HttpResponse, Problem> {

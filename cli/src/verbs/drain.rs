@@ -41,6 +41,9 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         }
     };
     let is_empty = remaining == DrainView::default();
+    if is_empty {
+        check_no_replaced_disk(&client, &datastore).await?;
+    }
     match format {
         Format::Json | Format::Yaml => output::structured(format, &remaining)?,
         Format::Table if is_empty => output::line(&format!("{datastore} is empty"))?,
@@ -48,6 +51,25 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     }
     if !is_empty {
         bail!("{datastore} is not empty; resolve the reasons above and drain it again");
+    }
+    Ok(())
+}
+
+/// Replaced disks do not move, and would be lost with the storage.
+async fn check_no_replaced_disk(client: &Client, datastore: &str) -> Result<()> {
+    let disks = match client.replaced_disks().await {
+        // An earlier release keeps none.
+        Err(error) if error.problem().is_some_and(|it| it.status == 404) => return Ok(()),
+        disks => disks.context("cannot list the replaced disks")?,
+    };
+    let name = client.datastore(datastore).await?.name;
+    let own = format!("datastore {name}:");
+    super::warnings::print(disks.warnings.into_iter().filter(|it| it.starts_with(&own)));
+    if disks.items.iter().any(|it| it.datastore == name) {
+        bail!(
+            "{name} is not empty: it has replaced disks, which `berth replaced-disk ls` lists; \
+             delete them, or wait until they expire"
+        );
     }
     Ok(())
 }

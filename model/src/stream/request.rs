@@ -210,6 +210,8 @@ pub enum DiskRequest {
     DeleteReplaced(ReplacedDiskId),
     /// Makes a replaced delta disk its container VM's disk on this datastore.
     BringBackDelta(ReplacedDiskId),
+    /// Fails if this datastore could not keep the delta disk that the replaced disk would displace.
+    CheckDeltaExchange(ReplacedDiskId),
 }
 
 impl StreamRequest {

@@ -63,21 +63,26 @@ pub(crate) async fn out_of_room(datastore: Arc<Datastore>) -> io::Error {
     loop {
         tokio::time::sleep(ROOM_POLL).await;
         let datastore = Arc::clone(&datastore);
-        if let Err(error) = blocking(move || check_room(&datastore, 0)).await {
+        if let Err(error) = blocking(move || check_room(&datastore, 0, None)).await {
             return error;
         }
     }
 }
 
-/// Fails if another replaced disk of this size would cause an early deletion.
-pub(crate) fn check_room(datastore: &Datastore, size: u64) -> io::Result<()> {
-    let kept: u64 = super::list(datastore)?.iter().map(|disk| disk.size.0).sum();
+/// Fails if another replaced disk of this size, in place of `leaving`, would cause an early deletion.
+pub(crate) fn check_room(
+    datastore: &Datastore,
+    size: u64,
+    leaving: Option<ReplacedDiskId>,
+) -> io::Result<()> {
+    let staying = super::list(datastore)?.into_iter().filter(|disk| Some(disk.id) != leaving);
+    let kept: u64 = staying.map(|disk| disk.size.0).sum();
     if !Space::of(datastore)?.is_short(kept + size) {
         return Ok(());
     }
     Err(io::Error::other(format!(
         "datastore {} is too full to keep replaced disks; free some space, see `berth replaced-disk ls`, \
-         or restore into a new volume on another datastore",
+         or restore a backup into a new volume on another datastore",
         datastore.name
     )))
 }

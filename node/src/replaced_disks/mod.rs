@@ -67,6 +67,18 @@ pub(crate) fn keep_delta(directory: &Path, container: ContainerId) -> io::Result
     rename_durably(directory, &path_of(root, id))
 }
 
+pub(crate) fn check_delta_exchange(datastore: &Datastore, id: ReplacedDiskId) -> io::Result<()> {
+    let DiskOwner::Container(container) = id.owner else {
+        return Err(io::ErrorKind::InvalidInput.into());
+    };
+    check_exchange(datastore, &datastore.container(container), id)
+}
+
+/// Fails if the disk in `home` would be deleted early once it has been exchanged for `id`.
+fn check_exchange(datastore: &Datastore, home: &Path, id: ReplacedDiskId) -> io::Result<()> {
+    expiry::check_room(datastore, used_by(home)?.0, Some(id))
+}
+
 /// Exchanges a container VM's directory, if it has one here, for the replaced disk.
 pub(crate) fn bring_back_delta(datastore: &Datastore, id: ReplacedDiskId) -> io::Result<()> {
     let DiskOwner::Container(container) = id.owner else {
@@ -110,6 +122,7 @@ pub(crate) fn bring_back_volume(
 ) -> io::Result<()> {
     let (kept, next) = (path_of(&datastore.path, id), ReplacedDiskId { replaced_at: since, ..id });
     if kept.join(DISK_FILE).try_exists()? {
+        check_exchange(datastore, home, id)?;
         replace_volume(datastore, home, &kept.join(DISK_FILE), next)?;
     } else {
         let inode = |directory: &Path| {

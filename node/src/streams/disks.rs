@@ -39,6 +39,9 @@ pub async fn serve(
             DiskRequest::DeleteReplaced(id) => {
                 codec::encode(&blocking(move || replaced_disks::delete(&datastore, id)).await?)
             }
+            DiskRequest::CheckDeltaExchange(id) => codec::encode(
+                &blocking(move || replaced_disks::check_delta_exchange(&datastore, id)).await?,
+            ),
             DiskRequest::BringBackDelta(id) => codec::encode(
                 &blocking(move || replaced_disks::bring_back_delta(&datastore, id)).await?,
             ),

@@ -154,7 +154,7 @@ fn holders(fleet: &Fleet, id: NetworkId) -> impl Iterator<Item = &ContainerVm> {
 
 fn in_use(context: &Context, id: NetworkId, name: &str) -> OperationError {
     let fleet = context.newest();
-    if let Some(service) = fleet.services_on(id).next() {
+    if let Some(service) = fleet.network(id).and_then(|it| fleet.service_using_network(it)) {
         return OperationError::forbidden(format!(
             "error while removing network: network {name} is in use by service {}",
             service.name()

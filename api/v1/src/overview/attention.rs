@@ -141,8 +141,11 @@ fn orphans(fleet: &Fleet) -> Vec<AttentionView> {
 }
 
 fn holds(fleet: &Fleet, owner: EndpointId) -> Vec<AttentionView> {
+    let has_outage = |id| {
+        fleet.ready_replicas(id) == 0 && fleet.service(id).is_some_and(|it| it.spec.replicas > 0)
+    };
     let report = |(record, view): (Record, HoldView)| {
-        let is_down = matches!(record, Record::Service(id) if fleet.ready_replicas(id) == 0)
+        let is_down = matches!(record, Record::Service(id) if has_outage(id))
             || matches!(fleet.hold_on(&record), Some(Hold::OtherCopy(_)));
         item(is_down, "hold", &view.id, view.summary)
     };

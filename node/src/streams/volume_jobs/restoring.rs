@@ -56,7 +56,7 @@ impl VolumeJobRunner<'_> {
             fs::remove_file(&raw)?;
             File::open(&new)?.sync_all()?;
             if let Some(old) = found(fs::metadata(&path))? {
-                expiry::check_room(&datastore, old.blocks() * 512)?;
+                expiry::check_room(&datastore, old.blocks() * 512, None)?;
             }
             let is_kept = replaced_disks::replace_volume(&datastore, &home, &new, id)?;
             // A partially reverted disk is gone from this directory too.

@@ -56,9 +56,13 @@ impl Fleet {
             self.set_aside_delta(at, id, *other);
         }
         self.end_hold(at, Record::ContainerVm(id));
+        // A look at a volume with `docker run --rm` gives it no owner.
+        let is_owner = !(is_new && (vm.spec.auto_remove || vm.is_system_vm()));
         for record in vm.spec.all_volumes().map(Record::Volume) {
             let hold = self.hold_on(&record);
-            if hold == Some(&Hold::Unclaimed) || is_new && hold == Some(&Hold::DiskMissing) {
+            if is_owner && hold == Some(&Hold::Unclaimed)
+                || is_new && hold == Some(&Hold::DiskMissing)
+            {
                 self.end_hold(at, record);
             }
         }
@@ -196,6 +200,17 @@ impl Fleet {
         }
     }
 
+    /// Holds the endpoint's services that have no replicas in the backup. A newer version of any of them may
+    /// have written a volume that has no container.
+    pub(super) fn hold_idle_services(&mut self, at: ApplyContext, endpoint: EndpointId) {
+        let idle = self
+            .services_of(endpoint)
+            .filter(|it| it.spec.replicas == 0 && !self.is_newer_than_restore(&it.meta));
+        for id in idle.map(|it| it.id).collect::<Vec<_>>() {
+            self.put_hold(at, Record::Service(id), Hold::Tasks);
+        }
+    }
+
     pub(super) fn awaits_start(&self, vm: &ContainerVm) -> bool {
         matches!(vm.state, VmState::Waiting { .. })
             || vm.restarts.due.is_some()
@@ -210,8 +225,8 @@ impl Fleet {
         slots.len() == service.spec.replicas as usize && tasks.iter().all(|it| fits(service, it))
     }
 
-    /// Ends the hold of a service whose updated spec replaces no running task. If none runs, only a new
-    /// template shows that the client is not about to start the backup's version by accident.
+    /// Ends the hold of a service whose updated spec replaces no running task. If none runs, only another
+    /// image shows that the client is not about to start the backup's version by accident.
     pub(in crate::fleet) fn review_update(
         &mut self,
         at: ApplyContext,
@@ -228,7 +243,7 @@ impl Fleet {
         };
         let running: Vec<&Task> =
             self.tasks_of(id).filter(|vm| is_reported(vm)).filter_map(active).collect();
-        let is_new = service.spec.template.request != before.template.request;
+        let is_new = service.spec.template.image != before.template.image;
         if running.iter().all(is_wanted) && (is_new || !running.is_empty()) {
             self.end_hold(at, record);
         }

@@ -246,13 +246,22 @@ impl Fleet {
             (volume.state, volume.snapshots) =
                 (VolumeState::Ready, valid_snapshots(found.snapshots.clone()));
         });
+        // A service, a label or a container that has not started leaves no trace on the disk.
+        let is_old = self.volume(id).is_some_and(|it| {
+            self.is_from_backup(it) && !self.is_newer_than_restore(&it.meta) && !it.is_of_pod()
+        });
+        let awaits_first_run = self.volume_users(id).any(|vm| vm.epoch == Epoch(0));
+        let may_have_lost_owner = is_written || is_old && !awaits_first_run;
+        if may_have_lost_owner && !found.holds_pushed_files() && self.hold_on(&record).is_none() {
+            self.put_hold(at, record, Hold::Unclaimed);
+            self.claim_volume(at, id);
+        }
         if !is_written {
             return;
         }
         self.note_newer_placement(at);
-        if !found.holds_pushed_files() && self.hold_on(&record).is_none() {
-            self.put_hold(at, record, Hold::Unclaimed);
-            self.claim_volume(at, id);
+        if self.volume_users(id).all(|vm| vm.task().is_some() && vm.has_ended()) {
+            self.hold_idle_services(at, found.endpoint());
         }
         // Another run has written the volume, so that of the backup has ended.
         let ended = self

@@ -299,3 +299,19 @@ fn replaced_delta_disk_is_kept_if_its_container_is_removed_before_the_host_retur
     cell.discarded(1, 1);
     assert!(cell.fleet.extension(&Record::Host(host_id(1))).is_empty());
 }
+
+#[test]
+fn volume_without_a_container_is_held_until_a_lasting_container_mounts_it() {
+    for auto_remove in [true, false] {
+        let mut cell = cell();
+        cell.create_volume(new_volume(1, 100)).unwrap();
+        restore(&mut cell);
+        let disks = disks_on(&cell, 100, 0).split_off(1);
+        scan(&mut cell, 100, disks);
+        answer_roll_call(&mut cell);
+        assert_eq!(holds(&cell), [Hold::Unclaimed]);
+        cell.create_spec(1, 100, ContainerSpec { auto_remove, ..mounting(&[(1, true)]) });
+        start(&mut cell, 1);
+        assert_eq!(cell.fleet.is_in_doubt(volume_id(1)), auto_remove);
+    }
+}

@@ -211,3 +211,29 @@ fn service_that_changed_after_the_backup_is_held_until_its_spec_matches_its_task
         assert_eq!(driver.active(), tasks);
     }
 }
+
+#[test]
+fn restored_service_without_running_tasks_starts_none_after_an_unrelated_update() {
+    for replicas in [0, 2] {
+        let mut driver = Driver::new(2).deploy(web(replicas));
+        driver.cell.create_volume(new_volume(1, 100)).unwrap();
+        let mut written = driver.cell.fleet.volume(volume_id(1)).unwrap().clone();
+        written.epoch.0 += 1;
+        let mut restored = driver.cell.fleet.clone();
+        restored.upgrade_for_restore();
+        restored.start_new_incarnation(driver.cell.index, Incarnation(1_700_000_000));
+        driver.elect_leader(restored);
+        let disks = vec![berth_model::recovery::FoundDisk::Volume(Box::new(written))];
+        for command in driver.cell.fleet.scan_commands(store_id(100), disks) {
+            driver.apply(CommandBody::Recovery(Box::new(command))).unwrap();
+        }
+        for n in 1..=2 {
+            driver.cell.observe(n, Fact::RollAnswered);
+        }
+        let tasks = driver.active();
+        driver.update(service_spec(3, template(7, "team=shop")));
+        driver.settle();
+        driver.assert_problem("held after a restore");
+        assert_eq!(driver.active(), tasks);
+    }
+}
