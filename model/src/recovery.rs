@@ -52,6 +52,8 @@ pub enum FoundDisk {
     Image(ImageId),
     /// A volume's directory whose description or disk cannot be read.
     Unreadable(VolumeId),
+    /// Like `Volume`, but the snapshots on its disk cannot be listed.
+    SnapshotsUnread(Box<Volume>),
 }
 
 /// The order of the variants is the stored format.

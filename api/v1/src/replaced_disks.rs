@@ -27,6 +27,8 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(10);
 const CONCURRENCY: usize = 64;
 
 type Located<'a> = (&'a Datastore, ReplacedDisk);
+/// A datastore that could not be read, and the error text.
+type Unread<'a> = (&'a Datastore, String);
 
 pub const OPERATIONS: &[Operation] = &[
     Operation {
@@ -188,7 +190,7 @@ async fn select<'a>(call: &Call, fleet: &'a Fleet) -> Result<Vec<Located<'a>>, P
                 format!("several replaced disks start with `{id}`"),
             )),
             (None, _) => {
-                let unread = warnings.first().map_or(String::new(), |it| format!("; {it}"));
+                let unread = warnings.first().map_or(String::new(), |(_, why)| format!("; {why}"));
                 Err(Problem::not_found(format!("no replaced disk `{id}` was found{unread}")))
             }
         }
@@ -196,8 +198,7 @@ async fn select<'a>(call: &Call, fleet: &'a Fleet) -> Result<Vec<Located<'a>>, P
     ids.iter().map(one).collect()
 }
 
-/// Also returns an error text for each datastore that could not be read.
-async fn find_all<'a>(api: &Api, fleet: &'a Fleet) -> (Vec<Located<'a>>, Vec<String>) {
+async fn find_all<'a>(api: &Api, fleet: &'a Fleet) -> (Vec<Located<'a>>, Vec<Unread<'a>>) {
     let read = |on| async move {
         (on, ask::<Vec<ReplacedDisk>>(api, fleet, on, DiskRequest::ListReplaced).await)
     };
@@ -207,11 +208,11 @@ async fn find_all<'a>(api: &Api, fleet: &'a Fleet) -> (Vec<Located<'a>>, Vec<Str
     while let Some((datastore, response)) = responses.next().await {
         match response {
             Ok(found) => disks.extend(found.into_iter().map(|disk| (datastore, disk))),
-            Err(why) => warnings.push(why),
+            Err(why) => warnings.push((datastore, why)),
         }
     }
     disks.sort_by_key(|(_, disk)| disk.id);
-    warnings.sort();
+    warnings.sort_by_key(|&(datastore, _)| &datastore.name);
     (disks, warnings)
 }
 
@@ -232,7 +233,7 @@ async fn ask<T: DeserializeOwned>(
         .map_err(|it| failed(&it.to_string()))
 }
 
-fn response(fleet: &Fleet, disks: &[Located<'_>], warnings: Vec<String>) -> HttpResponse {
+fn response(fleet: &Fleet, disks: &[Located<'_>], unread: Vec<Unread<'_>>) -> HttpResponse {
     let view = |(datastore, disk): &Located<'_>| ReplacedDiskView {
         id: disk.id.to_string(),
         kind: match disk.id.owner {
@@ -246,7 +247,10 @@ fn response(fleet: &Fleet, disks: &[Located<'_>], warnings: Vec<String>) -> Http
         expires_at_ms: disk.id.expires_at().0,
     };
     let (cell, items) = (show::cell_name(fleet), disks.iter().map(view).collect());
-    HttpResponse::Ok().json(ReplacedDisksView { cell, items, warnings })
+    let failed = unread.iter().filter(|(it, _)| disk_host(fleet, it.id).is_some());
+    let failed_datastores = failed.map(|(it, _)| it.name.clone()).collect();
+    let warnings = unread.into_iter().map(|(_, why)| why).collect();
+    HttpResponse::Ok().json(ReplacedDisksView { cell, items, warnings, failed_datastores })
 }
 
 fn owner_name(fleet: &Fleet, owner: DiskOwner) -> Option<String> {

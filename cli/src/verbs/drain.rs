@@ -63,8 +63,11 @@ async fn check_no_replaced_disk(client: &Client, datastore: &str) -> Result<()> 
         disks => disks.context("cannot list the replaced disks")?,
     };
     let name = client.datastore(datastore).await?.name;
-    let own = format!("datastore {name}:");
-    super::warnings::print(disks.warnings.into_iter().filter(|it| it.starts_with(&own)));
+    if disks.failed_datastores.contains(&name) {
+        bail!(
+            "cannot list the replaced disks of {name}; `berth replaced-disk ls` gives the reason"
+        );
+    }
     if disks.items.iter().any(|it| it.datastore == name) {
         bail!(
             "{name} is not empty: it has replaced disks, which `berth replaced-disk ls` lists; \

@@ -122,7 +122,9 @@ pub(crate) fn bring_back_volume(
 ) -> io::Result<()> {
     let (kept, next) = (path_of(&datastore.path, id), ReplacedDiskId { replaced_at: since, ..id });
     if kept.join(DISK_FILE).try_exists()? {
-        check_exchange(datastore, home, id)?;
+        if !path_of(&datastore.path, next).try_exists()? {
+            check_exchange(datastore, home, id)?;
+        }
         replace_volume(datastore, home, &kept.join(DISK_FILE), next)?;
     } else {
         let inode = |directory: &Path| {

@@ -56,12 +56,13 @@ async fn scan(context: &StreamContext, datastore: Arc<Datastore>) -> io::Result<
     let is_simulated = context.hypervisor.accelerator() == Accelerator::Simulated;
     let (mut disks, root) = (Vec::new(), datastore.volumes(""));
     for folder in blocking(move || directories::<String>(&root)).await? {
-        let (mut volumes, unread) =
+        let (volumes, unread) =
             find_with_snapshots(context, datastore.clone(), folder.clone()).await?;
-        // An empty list would replace the recorded snapshots.
-        volumes.retain(|it| !unread.contains(&it.id));
         let (read, datastore) = (volumes.iter().map(|it| it.id).collect(), datastore.clone());
-        disks.extend(volumes.into_iter().map(|it| FoundDisk::Volume(Box::new(it))));
+        disks.extend(volumes.into_iter().map(|it| match unread.contains(&it.id) {
+            true => FoundDisk::SnapshotsUnread(Box::new(it)),
+            false => FoundDisk::Volume(Box::new(it)),
+        }));
         disks.extend(
             blocking(move || other_volumes(&datastore, &folder, &read, is_simulated)).await?,
         );

@@ -61,7 +61,7 @@ async fn volumes_are_listed_measured_and_removed_idempotently() {
 }
 
 #[actix_rt::test]
-async fn scan_reports_a_volume_with_unreadable_snapshots_as_unreadable() {
+async fn scan_marks_a_volume_whose_snapshots_cannot_be_listed() {
     let host = Host::new().await;
     let disks = [host.machine.volume(1, 3)];
     describe(&disks).unwrap();
@@ -76,5 +76,5 @@ async fn scan_reports_a_volume_with_unreadable_snapshots_as_unreadable() {
     let mut header = std::fs::read(disks[0].path()).unwrap();
     header[63] = 1;
     std::fs::write(disks[0].path(), header).unwrap();
-    assert_eq!(scan().await, FoundDisk::Unreadable(disks[0].volume.id));
+    assert!(matches!(scan().await, FoundDisk::SnapshotsUnread(_)));
 }

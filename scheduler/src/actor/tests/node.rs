@@ -210,7 +210,7 @@ impl Session {
         loop {
             let message = tokio::select! {
                 message = receiver.receive::<FromScheduler>() => message?,
-                _ = heartbeat.tick() => {
+                _ = heartbeat.tick(), if welcomed => {
                     sequence += 1;
                     sender.send(&FromNode::Heartbeat { sequence }).await?;
                     let report = self.machine.lock().unwrap().report();

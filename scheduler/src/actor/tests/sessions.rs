@@ -44,13 +44,16 @@ async fn invalid_registration_is_refused_with_reason() {
 
 #[actix_rt::test]
 async fn host_whose_registrations_are_refused_becomes_unresponsive() {
-    let cell = TestCell::started(1).await;
+    let cell = TestCell::with_timer(1, Duration::from_secs(3)).await;
     let mut node = FakeNode::start(&cell, host_id(1), facts(1, "main", &[100]));
     wait_for(cell.any(), |fleet| is_connected(fleet, 1)).await;
     node.kill();
     let mut misconfigured = FakeNode::start(&cell, host_id(1), facts(1, "nowhere", &[100]));
     wait_for(cell.any(), |fleet| is_silent(fleet, 1)).await;
-    assert!(misconfigured.with_host(|machine| machine.refusals.len()) > 1);
+    eventually("a second refusal", || {
+        misconfigured.with_host(|machine| machine.refusals.get(1).cloned())
+    })
+    .await;
     misconfigured.kill();
     node.resume();
     wait_for(cell.any(), |fleet| is_connected(fleet, 1)).await;

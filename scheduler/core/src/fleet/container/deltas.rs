@@ -1,7 +1,7 @@
 //! Changes which delta disk a container VM uses, without copying it.
 //!
 //! Guarantees: a disk that the VM leaves in this way is kept as a replaced disk. That holds even
-//! if the VM is removed first. Only the disks of migrations, which have a copy, are deleted.
+//! if the VM is removed first. The disk that a migration leaves is deleted, because it has a copy.
 
 use super::removal::is_connected;
 use crate::fleet::admit::invalid;

@@ -186,9 +186,15 @@ impl Fleet {
             return;
         }
         self.forget_known_files(at);
+        let unclaimed = self.volumes().filter(|it| self.is_unclaimed(it.id));
+        let with_unclaimed: BTreeSet<EndpointId> = unclaimed.map(|it| it.endpoint()).collect();
         for service in self.services.clone().values() {
             if !self.is_confirmed(service) {
                 self.put_hold(at, Record::Service(service.id), Hold::Tasks);
+            } else if service.spec.replicas == 0 && !with_unclaimed.contains(&service.meta.endpoint)
+            {
+                // Hosts have reported the writers that the scan did not know.
+                self.end_hold(at, Record::Service(service.id));
             }
         }
         let preempts = self.clusters().any(|cluster| cluster.policy.preemption);

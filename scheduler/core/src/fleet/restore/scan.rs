@@ -40,7 +40,9 @@ impl Fleet {
     ) -> Vec<RecoveryCommand> {
         let present = disks.iter().filter_map(|disk| match disk {
             FoundDisk::Delta(id, _) => Some(Record::ContainerVm(*id)),
-            FoundDisk::Volume(volume) => Some(Record::Volume(volume.id)),
+            FoundDisk::Volume(volume) | FoundDisk::SnapshotsUnread(volume) => {
+                Some(Record::Volume(volume.id))
+            }
             FoundDisk::Unreadable(id) => Some(Record::Volume(*id)),
             FoundDisk::Image(_) => None,
         });
@@ -77,7 +79,16 @@ impl Fleet {
                     unknown.volumes.insert(volume.id);
                     self.volume_found(at, on, *volume);
                 }
-                FoundDisk::Unreadable(id) => unknown.volumes.extend([id]),
+                FoundDisk::SnapshotsUnread(volume) => {
+                    unknown.volumes.insert(volume.id);
+                    let snapshots =
+                        self.volume(volume.id).map(|it| it.snapshots.clone()).unwrap_or_default();
+                    self.volume_found(at, on, Volume { snapshots, ..*volume });
+                }
+                FoundDisk::Unreadable(id) => {
+                    unknown.volumes.insert(id);
+                    self.hold_if_unclaimed(at, id, false);
+                }
                 FoundDisk::Image(id) => unknown.images.extend([id]),
             }
         }
@@ -225,7 +236,7 @@ impl Fleet {
         if found.datastore() != Some(on) || !self.is_valid_reported_volume(&found) {
             return;
         }
-        let (id, record) = (found.id, Record::Volume(found.id));
+        let id = found.id;
         let known = self.volumes.get(&id).cloned();
         let is_written = known.as_ref().is_none_or(|it| found.epoch > it.epoch);
         match known {
@@ -246,21 +257,12 @@ impl Fleet {
             (volume.state, volume.snapshots) =
                 (VolumeState::Ready, valid_snapshots(found.snapshots.clone()));
         });
-        // A service, a label or a container that has not started leaves no trace on the disk.
-        let is_old = self.volume(id).is_some_and(|it| {
-            self.is_from_backup(it) && !self.is_newer_than_restore(&it.meta) && !it.is_of_pod()
-        });
-        let awaits_first_run = self.volume_users(id).any(|vm| vm.epoch == Epoch(0));
-        let may_have_lost_owner = is_written || is_old && !awaits_first_run;
-        if may_have_lost_owner && !found.holds_pushed_files() && self.hold_on(&record).is_none() {
-            self.put_hold(at, record, Hold::Unclaimed);
-            self.claim_volume(at, id);
-        }
+        self.hold_if_unclaimed(at, id, is_written);
         if !is_written {
             return;
         }
         self.note_newer_placement(at);
-        if self.volume_users(id).all(|vm| vm.task().is_some() && vm.has_ended()) {
+        if self.is_unclaimed(id) {
             self.hold_idle_services(at, found.endpoint());
         }
         // Another run has written the volume, so that of the backup has ended.
@@ -272,11 +274,26 @@ impl Fleet {
         }
     }
 
+    /// Holds a volume whose owner may be newer than the backup. It need not have been written since: a
+    /// service, a label or a container that has not started leaves no trace on the disk.
+    fn hold_if_unclaimed(&mut self, at: ApplyContext, id: VolumeId, is_written: bool) {
+        let Some(volume) = self.volume(id).filter(|it| !it.holds_pushed_files()) else { return };
+        let is_old = self.is_from_backup(volume) && !self.is_newer_than_restore(&volume.meta);
+        if (is_written || is_old && !volume.is_of_pod())
+            && self.hold_on(&Record::Volume(id)).is_none()
+        {
+            self.put_hold(at, Record::Volume(id), Hold::Unclaimed);
+            self.claim_volume(at, id);
+        }
+    }
+
+    pub(super) fn is_unclaimed(&self, id: VolumeId) -> bool {
+        self.hold_on(&Record::Volume(id)) == Some(&Hold::Unclaimed)
+    }
+
     /// Ends the hold of an unclaimed volume if one of its containers is known to exist.
     fn claim_volume(&mut self, at: ApplyContext, id: VolumeId) {
-        if self.hold_on(&Record::Volume(id)) == Some(&Hold::Unclaimed)
-            && self.volume_users(id).any(super::runs::exists)
-        {
+        if self.is_unclaimed(id) && self.volume_users(id).any(super::runs::exists) {
             self.end_hold(at, Record::Volume(id));
         }
     }

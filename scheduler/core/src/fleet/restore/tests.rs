@@ -315,3 +315,16 @@ fn volume_without_a_container_is_held_until_a_lasting_container_mounts_it() {
         assert_eq!(cell.fleet.is_in_doubt(volume_id(1)), auto_remove);
     }
 }
+
+#[test]
+fn volume_with_unreadable_snapshots_follows_its_disk_and_keeps_the_recorded_snapshots() {
+    let mut cell = with_stopped_container();
+    let Some(FoundDisk::Volume(moved)) = disks_on(&cell, 101, 5).pop() else { unreachable!() };
+    let snapshots =
+        vec![berth_model::VolumeSnapshot { name: "friday".to_owned(), taken_at: Timestamp(1) }];
+    let at = cell.fleet.at_present();
+    cell.fleet.change_volume(at, moved.id, |it| it.snapshots.clone_from(&snapshots));
+    scan(&mut cell, 101, vec![FoundDisk::SnapshotsUnread(moved)]);
+    let found = cell.fleet.volume(volume_id(1)).unwrap();
+    assert_eq!((found.datastore(), &found.snapshots), (Some(store_id(101)), &snapshots));
+}
