@@ -38,6 +38,7 @@ fn is_honoured(docker: &Docker, (command, label): &Item) -> bool {
     };
     let (name, _) = label.split_once('=').expect("name=value");
     let invalid = run(&format!("{name}=?:?"));
-    let is_named = invalid.stderr.contains(name) || invalid.stderr.contains("?:?");
+    // In a list of secrets or configs, the text before the colon is a name.
+    let is_named = [name, "?:?", " ? not found"].iter().any(|it| invalid.stderr.contains(it));
     invalid.code != Some(0) && is_named && run(label).code == Some(0)
 }

@@ -216,6 +216,7 @@ fn service_that_changed_after_the_backup_is_held_until_its_spec_matches_its_task
 fn restored_service_without_running_tasks_starts_none_after_an_unrelated_update() {
     for replicas in [0, 2] {
         let mut driver = Driver::new(2).deploy(web(replicas));
+        driver.apply(set_store("default", Some(any_datastore()))).unwrap();
         driver.cell.create_volume(new_volume(1, 100)).unwrap();
         let mut written = driver.cell.fleet.volume(volume_id(1)).unwrap().clone();
         written.epoch.0 += 1;
