@@ -213,6 +213,10 @@ fn run(
             if matches!(tests, Tests::Listed(shares::ON_QEMU_10))
                 && let Some(first) = crate::qemu::prepare_version_10(&Cache::open()?)?
             {
+                // A template works only with the QEMU that built it.
+                for (_, path) in environment.iter_mut().filter(|it| it.0 == "BERTH_TEMPLATES") {
+                    path.push("/qemu-10");
+                }
                 for (_, path) in environment.iter_mut().filter(|(name, _)| name == "PATH") {
                     *path = std::env::join_paths(
                         [first.clone()].into_iter().chain(std::env::split_paths(path)),
