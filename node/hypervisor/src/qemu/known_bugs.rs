@@ -49,9 +49,46 @@ const NBD_STOP_CRASHES: KnownBug = KnownBug {
     fixed: &[(7, 2, 14), (8, 2, 7), (9, 0, 3)],
 };
 
+/// Fixed by commit deab5c9a4ed7.
+const WRITE_ERROR_CRASHES: KnownBug = KnownBug {
+    effect: "a write error, such as a full datastore, can crash the VM",
+    since: (8, 0, 50),
+    fixed: &[(8, 1, 2)],
+};
+
+/// Fixed by commit 403d18ae3842.
+const INACTIVE_DISKS_CRASH: KnownBug = KnownBug {
+    effect: "a VM can crash after a datastore error fails its live migration",
+    since: (0, 0, 0),
+    fixed: &[(7, 2, 3), (8, 0, 1)],
+};
+
+/// Fixed by commit f6d38c9f6dae.
+const JOB_END_RACES: KnownBug = KnownBug {
+    effect: "a VM can crash if it pauses just as a disk copy or backup ends",
+    since: (0, 0, 0),
+    fixed: &[(8, 2, 3)],
+};
+
+/// CVE-2026-48914.
+const SCSI_REQUEST_OVERFLOWS: KnownBug = KnownBug {
+    effect: "a guest kernel can corrupt QEMU's memory with a malformed disk request",
+    since: (0, 0, 0),
+    fixed: &[(10, 0, 11), (10, 2, 4), (11, 0, 2)],
+};
+
 pub fn of(version: Version) -> impl Iterator<Item = KnownBug> {
-    let all =
-        [MIRROR_MISSES_WRITES, MIRROR_ABORTS, MIRROR_DEADLOCKS, DISCARD_RACES, NBD_STOP_CRASHES];
+    let all = [
+        MIRROR_MISSES_WRITES,
+        MIRROR_ABORTS,
+        MIRROR_DEADLOCKS,
+        DISCARD_RACES,
+        NBD_STOP_CRASHES,
+        WRITE_ERROR_CRASHES,
+        INACTIVE_DISKS_CRASH,
+        JOB_END_RACES,
+        SCSI_REQUEST_OVERFLOWS,
+    ];
     all.into_iter().filter(move |bug| bug.affects(version))
 }
 
@@ -91,6 +128,24 @@ mod tests {
         }
         for version in [(7, 2, 22), (10, 0, 9), (10, 1, 5), (10, 2, 2), (11, 0, 0)] {
             assert!(!MIRROR_MISSES_WRITES.affects(version), "{version:?}");
+        }
+    }
+
+    #[test]
+    fn bugs_are_listed_only_for_affected_versions() {
+        for (bug, affected, unaffected) in [
+            (WRITE_ERROR_CRASHES, (8, 1, 0), (8, 0, 5)),
+            (WRITE_ERROR_CRASHES, (8, 1, 1), (8, 1, 2)),
+            (INACTIVE_DISKS_CRASH, (7, 2, 2), (7, 2, 3)),
+            (INACTIVE_DISKS_CRASH, (8, 0, 0), (8, 1, 0)),
+            (JOB_END_RACES, (7, 2, 22), (9, 0, 0)),
+            (JOB_END_RACES, (8, 2, 2), (8, 2, 3)),
+            (SCSI_REQUEST_OVERFLOWS, (10, 0, 10), (10, 0, 11)),
+            (SCSI_REQUEST_OVERFLOWS, (10, 1, 5), (11, 1, 0)),
+        ] {
+            let is_listed = |version: Version| of(version).any(|it| it.effect == bug.effect);
+            assert!(is_listed(affected), "{affected:?}: {}", bug.effect);
+            assert!(!is_listed(unaffected), "{unaffected:?}: {}", bug.effect);
         }
     }
 }
