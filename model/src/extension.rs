@@ -111,6 +111,8 @@ settings! {
     /// The container VMs whose earlier delta disk the host must keep instead of delete. They may have
     /// been removed since.
     KeptDeltas(Arc<BTreeSet<ContainerId>>): SAFEGUARDS for [Record::Host(_)];
+    /// The last start or job that needed the volume's disk did not find it.
+    DiskNotFound: SAFEGUARDS for [Record::Volume(_)];
 }
 
 impl Setting {

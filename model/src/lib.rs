@@ -30,6 +30,7 @@ pub mod ids;
 pub mod image;
 pub mod meta;
 pub mod migration;
+pub mod missing_disk;
 pub mod mobility;
 pub mod monitoring;
 pub mod network;

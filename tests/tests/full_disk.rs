@@ -114,26 +114,52 @@ fn replaced_disk_is_not_lost_to_an_exchange_on_a_full_datastore_or_to_a_drain() 
     shell("head -c 16000000 /dev/urandom >/d/f");
     let id = field("replaced-disk ls", "/items/0/id");
 
+    let fill = "head -c 16000000 /dev/urandom >/f";
+    docker.ok(&["run", "--name", "big", "-m", "64m", "busybox", "sh", "-c", fill]);
+    let (time, _) = id.split_once('-').expect("a time and an owner");
+    let delta = format!("{time}-{}", docker.ok(&["inspect", "-f", "{{.Id}}", "big"]));
+    let folder = cell.datastore("shared").join("replaced").join(&delta);
+    std::fs::create_dir_all(&folder).expect("a directory");
+    std::fs::write(folder.join("delta.qcow2"), "old").expect("a file");
+
     // A full datastore of this size keeps 5 MiB of replaced disks: the old disk, but not the new.
     let filler = cell.datastore("shared").join("filler");
     std::fs::write(&filler, vec![0; 1 << 30]).expect("a large file");
     disk.shrink_to_free_mib(8);
-    let refused = berth(&format!("replaced-disk restore {id}"));
-    assert!(refused.code == Some(1) && refused.stderr.contains("too full"), "{refused:?}");
+    for id in [&id, &delta] {
+        let refused = berth(&format!("replaced-disk restore {id}"));
+        assert!(refused.code == Some(1) && refused.stderr.contains("too full"), "{refused:?}");
+    }
     disk.grow_to_mib(ROOMY_MIB);
+    docker.ok(&["rm", "big"]);
 
     let drain = "datastore drain h1-local --to shared";
     wait::until(Duration::from_secs(120), "only the replaced disk remains", || {
         let outcome = berth(drain);
-        if outcome.stderr.contains("it has replaced disks") {
+        if outcome.code == Some(1)
+            && outcome.stdout.lines().count() == 2
+            && outcome.stdout.contains(&id)
+        {
             Ok(())
         } else {
             Err(format!("{outcome:?}"))
         }
     });
+    let left = fetch(&format!("{}/v1/datastores/h1-local/drain", cell.api(1))).expect("a response");
+    assert!(left.contains(&format!("replaced/{id}")), "{left}");
     ok(&format!("replaced-disk delete {id}"));
     ok(drain);
     assert_eq!(shell("wc -c </d/f"), "16000000");
+
+    let (volumes, hidden) = (cell.datastore("shared").join("volumes"), disk.path().join("hidden"));
+    std::fs::rename(&volumes, &hidden).expect("a directory");
+    assert_eq!(
+        docker.run(&["run", "--rm", "-m", "64m", "-v", "data:/d", "busybox", "true"]).code,
+        Some(125)
+    );
+    assert!(berth("status").stdout.contains("volume default/data"), "{:?}", berth("status"));
+    ok(&format!("volume restore data --from backups {backup}"));
+    assert!(!berth("status").stdout.contains("default/data"), "{:?}", berth("status"));
 }
 
 /// Starts a container that runs `then` on SIGUSR1. Returns once the signal handler is installed.

@@ -280,3 +280,28 @@ fn certificates_auto_renew_and_host_shutdown_enters_maintenance() {
     let status = machine.json(&["host", "status", "h1"]);
     assert_eq!(status["shutdown"], "freeze", "{status}");
 }
+
+#[test]
+fn scheduled_backup_is_not_written_into_an_unmounted_directory() {
+    let (nas, machine) = (berth_tests::tmpfs::Tmpfs::mount(16), Machine::new(31_900));
+    machine.set_up(&["init", "--name", "h1"], &HOST).expect_success("init");
+    machine.stop("scheduler");
+    let (file, directory) = (machine.path("etc/berth/scheduler.toml"), nas.path().join("backups"));
+    let read = |file: &PathBuf| fs::read_to_string(file).unwrap_or_default();
+    fs::write(&file, format!("{}\n[backup]\ndirectory = {directory:?}\n", read(&file)))
+        .expect("a file");
+    let run_until = |message: &str| {
+        machine
+            .run("systemctl", &["enable", "--now", "--quiet", "berth-scheduler.service"])
+            .expect_success("a start");
+        wait::until(TIMEOUT, message, || {
+            let log = read(&machine.path("berth-scheduler.service.log"));
+            if log.contains(message) { Ok(()) } else { Err(log) }
+        });
+        machine.stop("scheduler");
+    };
+    run_until("backup written");
+    drop(nas);
+    run_until("is not mounted");
+    assert!(!directory.exists());
+}

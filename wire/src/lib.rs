@@ -10,7 +10,7 @@
 //! - `keepalive` and `presence`: detecting and reporting dead peers.
 //!
 //! `planted` injects bugs to test the simulator. `nfs` checks whether an external NFS server
-//! responds.
+//! responds, and `mounts` whether a directory's file system is mounted.
 
 pub mod channel;
 pub mod codec;
@@ -19,6 +19,8 @@ mod compat;
 pub mod envelope;
 pub mod frame;
 pub mod hello;
+#[cfg(unix)]
+pub mod mounts;
 pub mod nfs;
 pub mod planted;
 pub mod record;

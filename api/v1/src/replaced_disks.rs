@@ -12,6 +12,7 @@ use actix_web::HttpResponse;
 use berth_api_operations::access::RequiredAccess;
 use berth_api_operations::controllers::disk_host;
 use berth_model::command::CommandBody;
+use berth_model::recovery::KEEPS_DISKS_LABEL;
 use berth_model::recovery::RecoveryCommand;
 use berth_model::replaced_disk::{DiskOwner, ReplacedDisk};
 use berth_model::stream::{DiskRequest, StreamRequest};
@@ -198,6 +199,23 @@ async fn select<'a>(call: &Call, fleet: &'a Fleet) -> Result<Vec<Located<'a>>, P
     ids.iter().map(one).collect()
 }
 
+/// Lists the folders of a datastore's replaced disks. Fails if no host can read them.
+pub(crate) async fn folders(
+    api: &Api,
+    fleet: &Fleet,
+    datastore: &Datastore,
+) -> Result<Vec<String>, Problem> {
+    let mut hosts = fleet.hosts_at(datastore.id).peekable();
+    // Hosts of earlier releases keep none.
+    if hosts.peek().is_some() && !hosts.any(|it| it.facts.labels.contains_key(KEEPS_DISKS_LABEL)) {
+        return Ok(Vec::new());
+    }
+    let disks = ask::<Vec<ReplacedDisk>>(api, fleet, datastore, DiskRequest::ListReplaced).await;
+    let disks =
+        disks.map_err(|why| conflict(format!("cannot list the replaced disks of {why}")))?;
+    Ok(disks.iter().map(|disk| format!("replaced/{}", disk.id)).collect())
+}
+
 async fn find_all<'a>(api: &Api, fleet: &'a Fleet) -> (Vec<Located<'a>>, Vec<Unread<'a>>) {
     let read = |on| async move {
         (on, ask::<Vec<ReplacedDisk>>(api, fleet, on, DiskRequest::ListReplaced).await)
@@ -247,10 +265,8 @@ fn response(fleet: &Fleet, disks: &[Located<'_>], unread: Vec<Unread<'_>>) -> Ht
         expires_at_ms: disk.id.expires_at().0,
     };
     let (cell, items) = (show::cell_name(fleet), disks.iter().map(view).collect());
-    let failed = unread.iter().filter(|(it, _)| disk_host(fleet, it.id).is_some());
-    let failed_datastores = failed.map(|(it, _)| it.name.clone()).collect();
     let warnings = unread.into_iter().map(|(_, why)| why).collect();
-    HttpResponse::Ok().json(ReplacedDisksView { cell, items, warnings, failed_datastores })
+    HttpResponse::Ok().json(ReplacedDisksView { cell, items, warnings })
 }
 
 fn owner_name(fleet: &Fleet, owner: DiskOwner) -> Option<String> {

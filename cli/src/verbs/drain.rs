@@ -41,9 +41,6 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         }
     };
     let is_empty = remaining == DrainView::default();
-    if is_empty {
-        check_no_replaced_disk(&client, &datastore).await?;
-    }
     match format {
         Format::Json | Format::Yaml => output::structured(format, &remaining)?,
         Format::Table if is_empty => output::line(&format!("{datastore} is empty"))?,
@@ -51,28 +48,6 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     }
     if !is_empty {
         bail!("{datastore} is not empty; resolve the reasons above and drain it again");
-    }
-    Ok(())
-}
-
-/// Replaced disks do not move, and would be lost with the storage.
-async fn check_no_replaced_disk(client: &Client, datastore: &str) -> Result<()> {
-    let disks = match client.replaced_disks().await {
-        // An earlier release keeps none.
-        Err(error) if error.problem().is_some_and(|it| it.status == 404) => return Ok(()),
-        disks => disks.context("cannot list the replaced disks")?,
-    };
-    let name = client.datastore(datastore).await?.name;
-    if disks.failed_datastores.contains(&name) {
-        bail!(
-            "cannot list the replaced disks of {name}; `berth replaced-disk ls` gives the reason"
-        );
-    }
-    if disks.items.iter().any(|it| it.datastore == name) {
-        bail!(
-            "{name} is not empty: it has replaced disks, which `berth replaced-disk ls` lists; \
-             delete them, or wait until they expire"
-        );
     }
     Ok(())
 }
@@ -172,7 +147,14 @@ fn rows(remaining: &DrainView) -> Vec<Vec<String>> {
     let images =
         remaining.images.iter().map(|name| row("image", name, "no other datastore has it"));
     let unknown = remaining.unknown.iter();
-    let unknown = unknown.map(|path| row("files", path, "the files belong to no known volume"));
+    let unknown = unknown.map(|path| match path.strip_prefix("replaced/") {
+        Some(id) => row(
+            "replaced disk",
+            &id.to_owned(),
+            "delete it with `berth replaced-disk delete`, or let it expire",
+        ),
+        None => row("files", path, "the files belong to no known volume"),
+    });
     volumes.chain(vms).chain(readers).chain(images).chain(unknown).collect()
 }
 

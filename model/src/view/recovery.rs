@@ -61,8 +61,6 @@ pub struct ReplacedDisksView {
     pub items: Vec<ReplacedDiskView>,
     /// The datastores that could not be read, each with the reason.
     pub warnings: Vec<String>,
-    /// Names of the datastores that an upgraded host reaches, but could not read.
-    pub failed_datastores: Vec<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

@@ -10,7 +10,6 @@ pub mod error_chain;
 pub mod files;
 pub mod json_file;
 pub mod limits;
-pub mod mounts;
 pub mod nic;
 pub mod qcow2;
 pub mod randomness;
@@ -25,3 +24,5 @@ pub mod validation;
 
 /// The berth version, as reported to peers and users.
 pub const BUILD: &str = env!("CARGO_PKG_VERSION");
+
+pub use berth_wire::mounts;

@@ -1,16 +1,11 @@
 //! Prevents a node that starts before a datastore is mounted from creating a new datastore in the
 //! empty mount point.
 //!
-//! `<state directory>/mounts/<datastore>` contains the mount point that last held the datastore. It
-//! is a regular file, because a tool that copies the state directory would follow a symbolic link
-//! into `/`.
+//! `<state directory>/mounts/<datastore>` contains the mount point that last held the datastore.
 
 use super::{Datastore, DatastoreError, DatastoreOptions};
-use berth_node_base::mounts;
-use std::ffi::OsString;
-use std::fs;
-use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
-use std::path::{Path, PathBuf};
+use berth_node_base::mounts::MountRecord;
+use std::path::Path;
 
 /// Like [`Datastore::register`], but fails if the directory has no marker file although this host
 /// has used the datastore. A mount proves nothing: a server can export an empty directory.
@@ -18,40 +13,25 @@ pub(super) fn register(
     options: &DatastoreOptions,
     records: &Path,
 ) -> Result<Datastore, DatastoreError> {
-    let record = records.join(&options.name);
-    // Read the datastore's marker file before the mount table, because accessing the file may
-    // trigger an automount that the table must include.
+    let record = MountRecord(records.join(&options.name));
     let is_unmarked = matches!(Datastore::find(options), Err(DatastoreError::Unmarked { .. }));
-    let (mounts, recorded_mount) = (mounts::here().unwrap_or_default(), recorded(&record));
-    let path = options.path.canonicalize().unwrap_or_else(|_| options.path.clone());
-    let current_mount = mounts::holding(&mounts, &path).map(|mount| &mount.point);
-    if is_unmarked && recorded_mount.as_ref().is_some_and(|it| path.starts_with(it)) {
-        return Err(DatastoreError::NotMounted { name: options.name.clone(), path, record });
+    // An unreadable record also shows that this host has used the datastore.
+    if is_unmarked && record.covers(&options.path).unwrap_or(true) {
+        let (name, path) = (options.name.clone(), options.path.clone());
+        return Err(DatastoreError::NotMounted { name, path, record: record.0 });
     }
     let datastore = Datastore::register(options)?;
-    if let Some(current_mount) =
-        current_mount.filter(|current_mount| Some(*current_mount) != recorded_mount.as_ref())
-    {
-        let partial = records.join(format!(".{}", options.name));
-        let written = fs::create_dir_all(records)
-            .and_then(|()| fs::write(&partial, current_mount.as_os_str().as_bytes()))
-            .and_then(|()| fs::File::open(&partial)?.sync_data())
-            .and_then(|()| fs::rename(&partial, &record));
-        if let Err(error) = written {
-            tracing::warn!(record = %record.display(), %error,
-                "cannot record the datastore's mount point");
-        }
+    if let Err(error) = record.update(&options.path) {
+        tracing::warn!(datastore = options.name, %error, "cannot record the mount point");
     }
     Ok(datastore)
-}
-
-fn recorded(record: &Path) -> Option<PathBuf> {
-    fs::read(record).ok().map(|bytes| OsString::from_vec(bytes).into())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::fs;
+    use std::os::unix::ffi::OsStrExt as _;
 
     #[test]
     fn unmounted_mount_point_is_not_initialized_as_datastore() {
@@ -66,7 +46,7 @@ mod tests {
 
         fs::remove_file(&record).unwrap();
         register(&options, state.path()).unwrap();
-        assert!(options.path.starts_with(recorded(&record).unwrap()));
+        assert!(options.path.starts_with(fs::read_to_string(&record).unwrap()));
         assert!(record.symlink_metadata().unwrap().is_file());
 
         fs::remove_file(bare.path().join(crate::MARKER)).unwrap();

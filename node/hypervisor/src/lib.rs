@@ -30,6 +30,7 @@ pub use mobility::{CopiedDisk, IncomingVm, Migratable, Mirroring};
 pub use plan::{CONSOLE_FILE, DISK_FILE, Deadlines, LaunchPlan, VolumeDisk, machine_name};
 
 use berth_model::cluster::host::Accelerator;
+use berth_model::missing_disk;
 use berth_model::{Bytes, VolumeId};
 use berth_node_base::syslog::{NearServer, SyslogOptions};
 use std::io;
@@ -314,11 +315,11 @@ pub enum LaunchError {
     Group(qemu::confinement::CgroupsError),
     #[error("cannot {what} {}: {source}", path.display())]
     Io { what: &'static str, path: PathBuf, source: io::Error },
-    #[error("the disk of volume {name} is missing at {}; check that its datastore is mounted and \
-        intact", path.display())]
+    #[error("{} at {}; check that its datastore is mounted and intact",
+        missing_disk::of_volume(name), path.display())]
     VolumeMissing { name: String, path: PathBuf },
-    #[error("the container's disk is missing at {}; check its datastore and `berth replaced-disk ls`, \
-        or remove the container and create it again; check `berth status` first", .0.display())]
+    #[error("{} at {}; check `berth status`, its datastore and `berth replaced-disk ls`, or \
+        remove the container and create it again", missing_disk::DELTA, .0.display())]
     DeltaMissing(PathBuf),
     #[error(
         "QEMU cannot be confined: {0}; fix that, or set `allow_unconfined = true` (`berth up \

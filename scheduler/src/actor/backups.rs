@@ -15,6 +15,7 @@ use berth_metrics::backup::BackupMetrics;
 use berth_model::{CellId, Timestamp};
 use berth_raft::{Members, ReplicaId};
 use berth_scheduler_core::fleet::Fleet;
+use berth_wire::mounts::MountRecord;
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::Path;
@@ -32,6 +33,7 @@ const CLOCK_SKEW_MS: u64 = 60_000;
 /// Writes backups on schedule until the task is aborted.
 pub(super) async fn run(
     options: BackupOptions,
+    mount: MountRecord,
     cell: CellId,
     id: ReplicaId,
     members: watch::Receiver<Members>,
@@ -48,7 +50,12 @@ pub(super) async fn run(
         let fleet = reader.newest(CHECK_INTERVAL).await.is_ok().then(|| reader.fleet());
         let (options, counts) = (Arc::clone(&options), metrics.clone());
         let turn = turn_of(id, &members.borrow());
+        let mount = mount.clone();
         let check = move || {
+            if let Err(error) = prepare_directory(&options.directory, &mount) {
+                report_failure(&options, &counts, &error);
+                return last;
+            }
             check_backups(&options, cell, turn, fleet.as_deref(), &counts, last, clock::wall())
         };
         let mut check_task = tokio::task::spawn_blocking(check);
@@ -68,6 +75,22 @@ pub(super) async fn run(
         report_age(&metrics, last, clock::wall());
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
+}
+
+/// Creates the backup directory, unless its file system is no longer mounted.
+fn prepare_directory(directory: &Path, mount: &MountRecord) -> io::Result<()> {
+    mount.check(directory)?;
+    fs::create_dir_all(directory)?;
+    if let Err(error) = mount.update(directory) {
+        tracing::warn!(%error, "cannot record the backup directory's mount point");
+    }
+    Ok(())
+}
+
+fn report_failure(options: &BackupOptions, metrics: &BackupMetrics, error: &io::Error) {
+    metrics.failed.inc();
+    let directory = options.directory.display();
+    tracing::error!(%error, %directory, "cannot write the backup; retrying shortly");
 }
 
 fn report_age(metrics: &BackupMetrics, newest: Option<Timestamp>, now: Timestamp) {
@@ -97,15 +120,13 @@ fn check_backups(
 ) -> Option<Timestamp> {
     let directory = options.directory.as_path();
     if let Err(error) = maintain(options, cell, turn, fleet, metrics, now) {
-        metrics.failed.inc();
-        let directory = directory.display();
-        tracing::error!(%error, %directory, "cannot write the backup; retrying shortly");
+        report_failure(options, metrics, &error);
     }
     list(directory, cell).map_or(before, |backups| newest(&backups, now))
 }
 
-/// Writes a backup if one is due, and removes expired backups. If `fleet` is `None`, only creates
-/// and lists the backup directory.
+/// Writes a backup if one is due, and removes expired backups. If `fleet` is `None`, only lists
+/// the backup directory.
 fn maintain(
     options: &BackupOptions,
     cell: CellId,
@@ -115,7 +136,6 @@ fn maintain(
     now: Timestamp,
 ) -> io::Result<()> {
     let directory = options.directory.as_path();
-    fs::create_dir_all(directory)?;
     let last = newest(&list(directory, cell)?, now);
     if let Some(fleet) = fleet
         && schedule::is_due(options.every, turn, last, now)
@@ -222,6 +242,8 @@ mod tests {
         let fleet = Cell::shared(1).fleet;
         let cell = fleet.cell().unwrap();
         let metrics = BackupMetrics::register(&berth_metrics::Registry::new()).unwrap();
+        prepare_directory(&options.directory, &MountRecord(directory.path().join("mount")))
+            .unwrap();
         let at = |hours: u64| {
             let now = Timestamp(1_700_006_400_000 + hours * HOUR);
             maintain(&options, cell, (0, 1), Some(&fleet), &metrics, now).unwrap();

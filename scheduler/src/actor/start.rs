@@ -26,6 +26,7 @@ use berth_scheduler_core::fleet::ReplicaInfo;
 use berth_scheduler_core::fleet::format::COMMAND_MAX;
 use berth_scheduler_core::planner::Share;
 use berth_scheduler_core::planner::placing::WorkerLimits;
+use berth_wire::mounts::MountRecord;
 use berth_wire::tls::{Role, Tls};
 use std::net::SocketAddr;
 use tokio::net::TcpListener;
@@ -180,6 +181,7 @@ pub async fn start(
     );
     let disk_metrics =
         DiskMetrics::register(registry).map_err(|error| StartError::Metrics(Box::new(error)))?;
+    let backup_mount = MountRecord(directory.join("backup-mount"));
     let disk_space_task = disk_space::run(options.space, directory, replica.clone(), disk_metrics);
     let revoking = tokio::spawn(revocations::run(tls, published.revoked.clone()));
     let freshness_task = tokio::spawn(reader.clone().confirm_periodically()).abort_handle();
@@ -193,8 +195,15 @@ pub async fn start(
     if let Some(backup) = options.backup {
         let metrics = BackupMetrics::register(registry)
             .map_err(|error| StartError::Metrics(Box::new(error)))?;
-        let backup_task =
-            backups::run(backup, cell, id, replica.members(), reader.clone(), metrics);
+        let backup_task = backups::run(
+            backup,
+            backup_mount,
+            cell,
+            id,
+            replica.members(),
+            reader.clone(),
+            metrics,
+        );
         tasks.push(tokio::spawn(backup_task).abort_handle());
     }
 

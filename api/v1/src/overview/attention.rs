@@ -3,6 +3,7 @@
 use crate::show;
 use berth_model::Record;
 use berth_model::availability::{Finding, Incident};
+use berth_model::missing_disk;
 use berth_model::recovery::Hold;
 use berth_model::view::HoldView;
 use berth_model::view::{AttentionView, ClusterSummaryView, ReplicasView, RollingState};
@@ -38,6 +39,7 @@ pub fn of_cell(
         unscanned_datastores(fleet),
         holds(fleet, EndpointId::SYSTEM),
         orphans(fleet),
+        missing_disks(fleet, EndpointId::SYSTEM),
         down_vms(fleet, EndpointId::SYSTEM),
         violated_rules(fleet, EndpointId::SYSTEM),
         fleet.endpoints().filter_map(|endpoint| quota(fleet, endpoint.id)).collect(),
@@ -47,6 +49,7 @@ pub fn of_cell(
 pub fn of_tenant(fleet: &Fleet, tenant: EndpointId) -> (Vec<AttentionView>, u64) {
     limited([
         holds(fleet, tenant),
+        missing_disks(fleet, tenant),
         down_vms(fleet, tenant),
         violated_rules(fleet, tenant),
         quota(fleet, tenant).into_iter().collect(),
@@ -155,6 +158,23 @@ fn holds(fleet: &Fleet, owner: EndpointId) -> Vec<AttentionView> {
     all.into_iter().map(report).collect()
 }
 
+fn missing_disks(fleet: &Fleet, owner: EndpointId) -> Vec<AttentionView> {
+    let summary = "its disk was missing at its last use; check its datastore and \
+                   `berth replaced-disk ls`, then use it again, restore it or remove it";
+    let volumes = fleet.volumes_without_disk().map(|it| ("volume", it.endpoint(), &it.name));
+    let vms = fleet.containers_of(owner).filter(|vm| lacks_delta(vm));
+    let all = volumes.chain(vms.map(|vm| ("container-vm", vm.endpoint(), &vm.name)));
+    all.filter(|(_, endpoint, _)| [EndpointId::SYSTEM, *endpoint].contains(&owner))
+        .map(|(kind, endpoint, name)| {
+            item(true, kind, &format!("{}/{name}", show::endpoint_name(fleet, endpoint)), summary)
+        })
+        .collect()
+}
+
+fn lacks_delta(vm: &ContainerVm) -> bool {
+    matches!(&vm.state, VmState::Exited { exit, .. } if exit.error.starts_with(missing_disk::DELTA))
+}
+
 fn stopped_maintenance(fleet: &Fleet) -> Vec<AttentionView> {
     let report = |cluster: &Cluster| {
         let rolling =
@@ -204,7 +224,12 @@ fn down_vms(fleet: &Fleet, owner: EndpointId) -> Vec<AttentionView> {
         let name = format!("{}/{}", show::endpoint_name(fleet, vm.endpoint()), vm.name);
         Some(item(critical, "container-vm", &name, summary))
     };
-    fleet.down_vms(owner).into_iter().filter_map(report).collect()
+    fleet
+        .down_vms(owner)
+        .into_iter()
+        .filter(|(vm, _)| !lacks_delta(vm))
+        .filter_map(report)
+        .collect()
 }
 
 /// Returns whether a container VM's downtime is a critical problem, and a one-line summary for the
@@ -236,10 +261,9 @@ fn describe_downtime(fleet: &Fleet, vm: &ContainerVm, reason: Downtime) -> Optio
             let why = show::why_down(fleet, incident, vm);
             (false, format!("failing over from host {}: {why}", incident.host_name))
         }
-        Downtime::Failed => (
-            true,
-            format!("down, because its restart after a host failure failed: {}", exit?.error),
-        ),
+        Downtime::Failed => {
+            (true, format!("its host has failed, and its last start failed too: {}", exit?.error))
+        }
         Downtime::Restarting => {
             let (count, code) = (vm.restarts.count, exit?.code);
             (false, format!("keeps exiting: {count} restarts, last exit code {code}"))

@@ -273,8 +273,8 @@ fn drain_state(
     is_here.then(|| (None, failed.or_else(|| snapshot_blocker(fleet, volume))))
 }
 
-/// Finds the volumes on the datastore that the cell has no record of. Searches every folder that a
-/// volume store or a known volume uses on that datastore.
+/// Finds the disks on the datastore that the cell has no record of: replaced disks, and volumes in
+/// every folder that a volume store or a known volume uses there.
 async fn unknown(api: &Api, fleet: &Fleet, datastore: &Datastore) -> Result<Vec<String>, Problem> {
     let mut unknown = Vec::new();
     for folder in folders(fleet, datastore) {
@@ -292,6 +292,7 @@ async fn unknown(api: &Api, fleet: &Fleet, datastore: &Datastore) -> Result<Vec<
         let unrecorded = found.iter().filter(|volume| !is_known(volume));
         unknown.extend(unrecorded.map(|volume| format!("volumes/{folder}/{}", volume.id)));
     }
+    unknown.extend(crate::replaced_disks::folders(api, fleet, datastore).await?);
     Ok(unknown)
 }
 

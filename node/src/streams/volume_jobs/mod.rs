@@ -34,6 +34,7 @@ use crate::volumes::blocking;
 use crate::volumes::job_lock::VolumeJobLock;
 use crate::volumes::markers::{self, refuse_partial_revert};
 use crate::volumes::{delete, refuse_later_epoch};
+use berth_model::missing_disk;
 use berth_model::volume::{
     JobReport, JobState, VolumeJob, VolumeSnapshot, VolumeState, VolumeWork, series,
 };
@@ -428,9 +429,7 @@ impl VolumeJobRunner<'_> {
                 "the volume has no disk yet; start a container with it first".to_owned()
             }
             VolumeState::Ready | VolumeState::Removing => {
-                "the volume's disk is missing; check that its datastore is mounted and \
-                 intact"
-                    .to_owned()
+                format!("{}; check that its datastore is mounted and intact", missing_disk::IN_JOB)
             }
         }
     }

@@ -16,13 +16,13 @@
 //! Backups are not encrypted, and scheduling happens elsewhere.
 
 mod chunks;
-mod mount_point;
 mod s3;
 mod store;
 
 pub use store::BackupStore;
 
 use crate::options::BackupStoreOptions;
+use berth_wire::mounts::MountRecord;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -65,9 +65,14 @@ impl BackupStores {
     pub(crate) async fn mounted(&self, name: &str) -> Result<BackupStore, String> {
         let store = self.get(name)?;
         if let (Some(directory), Some(records)) = (store.directory.clone(), &self.mount_records) {
-            let record = records.join(name);
-            let check =
-                tokio::task::spawn_blocking(move || mount_point::check(&directory, &record));
+            let record = MountRecord(records.join(name));
+            let check = tokio::task::spawn_blocking(move || {
+                record.check(&directory)?;
+                if let Err(error) = record.update(&directory) {
+                    tracing::warn!(%error, "cannot record a backup store's mount point");
+                }
+                std::io::Result::Ok(())
+            });
             let checked = check.await.map_err(|error| error.to_string())?;
             checked.map_err(|why| format!("backup store {name}: {why}"))?;
         }

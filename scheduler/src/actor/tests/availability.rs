@@ -190,7 +190,9 @@ async fn replica_with_possibly_stale_state_writes_no_backup() {
     };
     let (members, reader) = (raft.members(), FleetReader::new(raft, published));
     let id = fleet.cell().unwrap();
-    let writing = tokio::spawn(backups::run(options, id, 1, members, reader, metrics.clone()));
+    let mount = berth_wire::mounts::MountRecord(directory.path().join("mount"));
+    let writing =
+        tokio::spawn(backups::run(options, mount, id, 1, members, reader, metrics.clone()));
     eventually("a look", || (metrics.age_seconds.get() == -1).then_some(())).await;
     writing.abort();
     assert_eq!(metrics.written.get(), 0);

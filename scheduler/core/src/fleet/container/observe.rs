@@ -45,6 +45,12 @@ impl Fleet {
                     || self.vm_ended(at, host, container, epoch, exit, finished_at)
             }
             Fact::VmStartFailed { container, epoch, exit, finished_at } => {
+                let vm = self.container(container).filter(|vm| vm.epoch == epoch);
+                if vm.is_some_and(
+                    |vm| matches!(vm.state, VmState::Starting { host: on, .. } if on == host),
+                ) {
+                    self.note_failed_start(at, container, &exit);
+                }
                 self.has_started(container)
                     && self.lose_as_reported(at, host, container, epoch, Finding::Dead)
                     || self.vm_ended(at, host, container, epoch, exit, finished_at)

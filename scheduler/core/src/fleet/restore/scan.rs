@@ -262,7 +262,8 @@ impl Fleet {
             return;
         }
         self.note_newer_placement(at);
-        if self.is_unclaimed(id) {
+        // Containers share pushed files, so a known user does not explain the write.
+        if self.is_unclaimed(id) || found.holds_pushed_files() {
             self.hold_idle_services(at, found.endpoint());
         }
         // Another run has written the volume, so that of the backup has ended.

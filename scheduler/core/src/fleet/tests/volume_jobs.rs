@@ -471,3 +471,31 @@ fn datastore_alarm_reports_overallocation_or_low_free_space() {
     cell.apply_as_system(set_maintenance).unwrap();
     assert_eq!(alarm(&cell), None);
 }
+
+#[test]
+fn volume_is_listed_as_missing_from_a_failed_use_until_a_successful_use() {
+    use berth_model::{Exit, Fact, FeatureLevel, missing_disk};
+    let mut cell = cell(1);
+    cell.raise_level(FeatureLevel::SAFEGUARDS);
+    let missing = |cell: &Cell| cell.fleet.volumes_without_disk().count();
+    cell.create_spec(1, 100, mounting(&[(1, true)]));
+    let exit = Exit { error: missing_disk::of_volume(&volume(&cell).name), ..exit(128) };
+    let failure = Fact::VmStartFailed {
+        container: vm_id(1),
+        epoch: cell.start(1, 1),
+        exit,
+        finished_at: Timestamp(cell.time),
+    };
+    cell.observe(1, failure.clone());
+    assert_eq!(missing(&cell), 1);
+    cell.run(1, 1);
+    cell.observe(1, failure);
+    assert_eq!(missing(&cell), 0, "a late report changes nothing");
+    for (end, count) in
+        [(failed(missing_disk::IN_JOB), 1), (failed("timeout"), 1), (done_with_note(""), 0)]
+    {
+        cell.apply(start(1, snapshot("a"))).unwrap();
+        apply_report(&mut cell, end, &[]).unwrap();
+        assert_eq!(missing(&cell), count);
+    }
+}

@@ -95,7 +95,7 @@ impl Fleet {
             (_, reported) => reported,
         };
         let is_done = matches!(reported, JobState::Done { .. });
-        let updated = next_job(job.clone(), place, reported);
+        let updated = next_job(job.clone(), place, reported.clone());
         if updated == job && snapshots == volume.snapshots {
             return Ok(Change::Nothing);
         }
@@ -106,6 +106,7 @@ impl Fleet {
             }
             volume.job = Some(updated);
         });
+        self.note_job_state(at, id, &job.work, &reported);
         if self.volume(id).and_then(Volume::datastore) != Some(place) {
             self.update_users_after_move(at, id);
         }

@@ -16,6 +16,7 @@
 mod file_disks;
 mod files;
 pub(super) mod jobs;
+mod missing;
 pub(super) mod mounts;
 pub(super) mod schedules;
 pub(super) mod server_steps;

@@ -195,6 +195,7 @@ impl Fleet {
     /// proves that their disks exist.
     pub(in crate::fleet) fn mark_volumes_ready(&mut self, at: ApplyContext, spec: &ContainerSpec) {
         for id in spec.mounted().into_keys() {
+            self.note_disk(at, id, true);
             if self.volume(id).is_some_and(|volume| volume.state == VolumeState::Planned) {
                 self.change_volume(at, id, |volume| volume.state = VolumeState::Ready);
             }

@@ -1,5 +1,9 @@
 //! The mounts of this process, as `/proc/self/mountinfo` lists them.
 
+mod record;
+
+pub use record::MountRecord;
+
 use std::ffi::OsString;
 use std::io;
 use std::os::unix::ffi::OsStringExt as _;
