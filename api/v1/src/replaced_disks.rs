@@ -199,21 +199,17 @@ async fn select<'a>(call: &Call, fleet: &'a Fleet) -> Result<Vec<Located<'a>>, P
     ids.iter().map(one).collect()
 }
 
-/// Lists the folders of a datastore's replaced disks. Fails if no host can read them.
-pub(crate) async fn folders(
-    api: &Api,
-    fleet: &Fleet,
-    datastore: &Datastore,
-) -> Result<Vec<String>, Problem> {
+/// Lists the folders of a datastore's replaced disks, or their parent if no host can read it.
+pub(crate) async fn folders(api: &Api, fleet: &Fleet, datastore: &Datastore) -> Vec<String> {
     let mut hosts = fleet.hosts_at(datastore.id).peekable();
     // Hosts of earlier releases keep none.
     if hosts.peek().is_some() && !hosts.any(|it| it.facts.labels.contains_key(KEEPS_DISKS_LABEL)) {
-        return Ok(Vec::new());
+        return Vec::new();
     }
-    let disks = ask::<Vec<ReplacedDisk>>(api, fleet, datastore, DiskRequest::ListReplaced).await;
-    let disks =
-        disks.map_err(|why| conflict(format!("cannot list the replaced disks of {why}")))?;
-    Ok(disks.iter().map(|disk| format!("replaced/{}", disk.id)).collect())
+    match ask::<Vec<ReplacedDisk>>(api, fleet, datastore, DiskRequest::ListReplaced).await {
+        Ok(disks) => disks.iter().map(|disk| format!("replaced/{}", disk.id)).collect(),
+        Err(_) => vec!["replaced/".to_owned()],
+    }
 }
 
 async fn find_all<'a>(api: &Api, fleet: &'a Fleet) -> (Vec<Located<'a>>, Vec<Unread<'a>>) {

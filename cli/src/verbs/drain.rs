@@ -148,6 +148,7 @@ fn rows(remaining: &DrainView) -> Vec<Vec<String>> {
         remaining.images.iter().map(|name| row("image", name, "no other datastore has it"));
     let unknown = remaining.unknown.iter();
     let unknown = unknown.map(|path| match path.strip_prefix("replaced/") {
+        Some("") => row("files", path, "no host can list them; see `berth replaced-disk ls`"),
         Some(id) => row(
             "replaced disk",
             &id.to_owned(),

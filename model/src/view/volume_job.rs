@@ -163,7 +163,7 @@ pub struct DrainView {
     /// Images that are on no other datastore.
     pub images: Vec<String>,
     /// Folders of volumes that are unknown to the cell. `POST /v1/volumes` can adopt those volumes.
-    /// Also the replaced disks, as `replaced/ID`. They do not move.
+    /// Also the replaced disks, as `replaced/ID`, or `replaced/` if no host can list them.
     pub unknown: Vec<String>,
 }
 

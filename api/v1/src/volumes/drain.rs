@@ -292,7 +292,7 @@ async fn unknown(api: &Api, fleet: &Fleet, datastore: &Datastore) -> Result<Vec<
         let unrecorded = found.iter().filter(|volume| !is_known(volume));
         unknown.extend(unrecorded.map(|volume| format!("volumes/{folder}/{}", volume.id)));
     }
-    unknown.extend(crate::replaced_disks::folders(api, fleet, datastore).await?);
+    unknown.extend(crate::replaced_disks::folders(api, fleet, datastore).await);
     Ok(unknown)
 }
 
