@@ -271,6 +271,8 @@ fn unhealed_reason(world: &World, calm_since: u64) -> Option<String> {
 }
 
 #[cfg(test)]
+mod recorded;
+#[cfg(test)]
 mod regressions;
 #[cfg(test)]
 mod tests;

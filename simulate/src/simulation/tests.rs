@@ -1,6 +1,7 @@
 //! Group simulations pass, are reproducible, and find injected bugs.
 
 use super::parallel::run_many_of;
+use super::recorded::Recorded;
 use super::*;
 use berth_model::FeatureLevel;
 use berth_wire::planted::{self, Bug};
@@ -10,10 +11,6 @@ use std::time::Duration;
 pub(super) const STEPS: u64 = 10_000;
 /// Maximum number of seeds tried before an injected bug counts as missed.
 const SEEDS_MAX: u64 = 1_000;
-/// Injected bugs that take minutes of searching to detect, each with the seed that last detected
-/// it. That seed is tried first. If it stops detecting the bug after a change to the simulation,
-/// the test prints a new seed to record here.
-const RARE: [(Bug, u64); 2] = [(Bug::OlderObeyed, 358), (Bug::PromiseForgotten, 31)];
 
 fn simulate(seed: u64) -> SimulationReport {
     run_group(Options { seed, steps: STEPS }, Trace::default()).unwrap()
@@ -166,21 +163,21 @@ fn first_failure(seeds: std::ops::Range<u64>) -> Option<SimulationReport> {
 }
 
 #[test]
-fn every_planted_bug_is_found() {
-    let mut missed = Vec::new();
-    for bug in Bug::ALL {
-        planted::plant(Some(bug));
-        let known = RARE.iter().find(|(rare, _)| *rare == bug);
-        let found = known.and_then(|(_, seed)| first_failure(*seed..seed + 1));
-        let found = found.or_else(|| first_failure(1..SEEDS_MAX + 1));
-        planted::plant(None);
-        match found {
-            Some(SimulationReport { seed, reason, .. }) => {
-                print_uncaptured(&format!("{bug:?}: seed {seed}: {}", reason.unwrap_or_default()));
-            }
-            None => missed.push(bug),
-        }
+fn recorded_seeds_pass_without_a_planted_bug() {
+    for seed in Recorded::open("group").all() {
+        assert_eq!(first_failure(seed..seed + 1), None);
     }
+}
+
+#[test]
+fn recorded_seeds_find_every_planted_bug() {
+    let mut recorded = Recorded::open("group");
+    let is_missed = |bug: &Bug| {
+        planted::plant(Some(*bug));
+        !recorded.detect(bug, SEEDS_MAX, |seeds| Some(first_failure(seeds)?.seed))
+    };
+    let missed: Vec<_> = Bug::ALL.into_iter().filter(is_missed).collect();
+    planted::plant(None);
     assert_eq!(missed, []);
 }
 

@@ -1,5 +1,6 @@
 //! Outage simulations pass, reach their target states, are reproducible, and find injected bugs.
 
+use super::super::recorded::Recorded;
 use super::super::tests::{STEPS, TraceBuffer, first_seed, print_uncaptured};
 use super::*;
 
@@ -66,7 +67,7 @@ fn same_seed_gives_identical_outage_trace() {
 }
 
 #[test]
-fn each_injected_bug_is_detected_by_expected_invariant() {
+fn recorded_seeds_detect_each_injected_bug_by_its_invariant() {
     let flaws = [
         (Flaw::KeeperDoesNotHalt, "the fleet has given it up"),
         (Flaw::WitnessLies, "the fleet has given it up"),
@@ -77,14 +78,13 @@ fn each_injected_bug_is_detected_by_expected_invariant() {
         (Flaw::BrakeSlips, "the brake was released"),
         (Flaw::RebootUnreported, "is still Exited"),
     ];
-    for (flaw, expected_reason) in flaws {
-        let reasons =
-            (1..=30).filter_map(|seed| Some((seed, simulate(seed, Some(flaw)).report.reason?)));
-        let found = reasons.inspect(|(seed, reason)| {
-            print_uncaptured(&format!("{flaw:?}: seed {seed}: {reason}"))
-        });
+    let mut recorded = Recorded::open("outage");
+    for (flaw, expected) in flaws {
+        let detects = |seed: &u64| {
+            simulate(*seed, Some(flaw)).report.reason.is_some_and(|it| it.contains(expected))
+        };
         assert!(
-            { found }.any(|(_, reason)| reason.contains(expected_reason)),
+            recorded.detect(flaw, 30, |mut seeds| seeds.find(detects)),
             "the injected flaw {flaw:?} was not detected"
         );
     }

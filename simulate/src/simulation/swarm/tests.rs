@@ -2,8 +2,10 @@
 
 use super::*;
 use crate::simulation::parallel::in_parallel;
+use crate::simulation::recorded::Recorded;
 use crate::simulation::tests::{STEPS, TraceBuffer, first_seed, print_uncaptured};
 use berth_wire::planted::{self, Bug};
+use std::collections::BTreeSet;
 
 /// Each injected bug, with the prefix of the violation that it must cause.
 const PLANTED: [(Bug, &str); 9] = [
@@ -59,17 +61,59 @@ fn same_seed_gives_identical_swarm_trace() {
 }
 
 #[test]
-fn each_property_detects_its_injected_bug() {
+fn recorded_seeds_detect_the_injected_bug_of_each_property() {
+    let mut recorded = Recorded::open("swarm");
     for (bug, property) in PLANTED {
         planted::plant(Some(bug));
-        let mut found = None;
-        let simulate = |seed| run(Options { seed, steps: STEPS }, Trace::default()).report;
-        in_parallel(1..SEEDS_MAX, simulate, |report| {
-            found = report.reason.filter(|it| it.starts_with(property)).zip(Some(report.seed));
-            found.is_none()
+        let is_detected = recorded.detect(bug, SEEDS_MAX, |seeds| {
+            let mut found = None;
+            let simulate = |seed| run(Options { seed, steps: STEPS }, Trace::default()).report;
+            in_parallel(seeds, simulate, |report| {
+                found = report.reason.filter(|it| it.starts_with(property)).and(Some(report.seed));
+                found.is_none()
+            });
+            found
         });
         planted::plant(None);
-        let (reason, seed) = found.unwrap_or_else(|| panic!("`{property}` misses {bug:?}"));
-        print_uncaptured(&format!("{bug:?}: seed {seed}: {reason}"));
+        assert!(is_detected, "`{property}` misses {bug:?}");
     }
+}
+
+/// Asserts that a seed passes, and returns the checks and the meetings of features that it covers.
+fn covered_by(seed: u64) -> BTreeSet<String> {
+    let outcome = run(Options { seed, steps: STEPS }, Trace::default());
+    assert_eq!(
+        outcome.report.reason, None,
+        "cargo run -p berth-simulate --example swarm -- {seed}"
+    );
+    let met = outcome.coverage.meetings().into_iter().filter(|(count, _)| *count > 0);
+    met.map(|(_, name)| name)
+        .chain(outcome.coverage.checks.keys().map(|it| (*it).to_owned()))
+        .collect()
+}
+
+#[test]
+fn recorded_seeds_pass_and_cover_every_pair_of_placement_features() {
+    let (mut recorded, total) =
+        (Recorded::open("swarm-coverage"), Coverage::default().meetings().len() + CHECKS);
+    if recorded.all().into_iter().flat_map(covered_by).collect::<BTreeSet<_>>().len() == total {
+        return;
+    }
+    let (mut runs, mut covered, mut chosen) = (Vec::new(), BTreeSet::new(), Vec::new());
+    in_parallel(
+        1..301,
+        |seed| (seed, covered_by(seed)),
+        |run| {
+            runs.push(run);
+            true
+        },
+    );
+    while let Some((seed, more)) = runs.iter().max_by_key(|(_, it)| it.difference(&covered).count())
+        && !more.is_subset(&covered)
+    {
+        covered.extend(more.iter().cloned());
+        chosen.push(*seed);
+    }
+    assert_eq!(covered.len(), total, "`cargo xtask test swarm_seeds_pass` names the gaps");
+    recorded.replace("pairs", chosen);
 }
