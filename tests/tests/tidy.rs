@@ -16,7 +16,16 @@ pub fn root() -> PathBuf {
 }
 
 fn metadata() -> Metadata {
-    MetadataCommand::new()
+    read_metadata(MetadataCommand::new().no_deps())
+}
+
+/// Also has all dependencies, which takes seconds.
+fn full_metadata() -> Metadata {
+    read_metadata(&mut MetadataCommand::new())
+}
+
+fn read_metadata(command: &mut MetadataCommand) -> Metadata {
+    command
         .manifest_path(root().join("Cargo.toml"))
         .exec()
         .expect("cargo metadata of this workspace")
@@ -371,7 +380,7 @@ const LICENCES: &[&str] = &[
 #[test]
 fn every_dependency_has_allowed_licence() {
     let mut violations = Vec::new();
-    for package in &metadata().packages {
+    for package in &full_metadata().packages {
         let Some(licence) = &package.license else {
             if package.license_file.is_none() {
                 violations.push(format!("{} names no licence", package.name));
@@ -405,7 +414,7 @@ fn no_banned_crate_is_in_dependency_graph() {
         ("tonic", "links are our own framing"),
         ("rocksdb", "raft-engine is the log"),
     ];
-    let present: BTreeSet<String> = resolved_packages(&metadata()).into_iter().collect();
+    let present: BTreeSet<String> = resolved_packages(&full_metadata()).into_iter().collect();
     let violations: Vec<String> = BANNED
         .iter()
         .filter(|(name, _)| present.contains(*name))

@@ -19,16 +19,20 @@ commands:
   up [--release] [ARGUMENTS]
                            install missing packages, build, and run `berth up ARGUMENTS` with a
                            busybox image; --release builds the optimised binary, with benchmarks
-  test                     run the lints, all tests without guests, and one story with real guests
-                           for each feature
+  lint                     check formatting, and run Clippy, ruff, mypy, tsc and eslint
+  test                     run the tests without guests, the console's tests, and one story with
+                           real guests for each feature
   test FILTERS             run the tests whose names contain one of FILTERS
-  test --quick             check formatting, and run the lints and the tests without fixtures
+  test --quick             run the tests that need no root, browser, guest or installed package
   test --full              run every test
-  test --share N           run share N, 1 to 8, of what --full adds; `commit` chooses one from the
+  test --share N           run share N, 1 to 11, of what --full adds; `commit` chooses one from the
                            hash of HEAD
   test --long [FILTERS]    run every test with higher counts and durations; takes hours, in the
                            parts listed below
   test --part PART         run one part of --long; can be repeated
+  shares [--since COMMIT] [--run [--minutes N]]
+                           list the shares, first those that the changes since COMMIT touch; --run
+                           runs as many as fit in N minutes, and at least one
   fuzz [PACKAGE...]        fuzz the parsers with coverage feedback, each for BERTH_FUZZ seconds
                            (default 30)
   bench [PART...]          build for release and compare berth with Docker Engine, Nomad and plain
@@ -66,6 +70,8 @@ pub enum Command {
     Help,
     Up { install: bool, release: bool, arguments: Vec<OsString> },
     Test { install: bool, options: TestOptions },
+    Lint { install: bool },
+    Shares { install: bool, options: ShareOptions },
     Fuzz { install: bool, packages: Vec<String> },
     Bench { install: bool, arguments: Vec<OsString> },
     BenchEtcd { install: bool, arguments: Vec<OsString> },
@@ -75,6 +81,14 @@ pub enum Command {
     Images { install: bool },
     Package { install: bool, dev: bool },
     Lab { install: bool, dev: bool },
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct ShareOptions {
+    pub run: bool,
+    pub since: Option<String>,
+    /// The time budget. It is negative if the caller has already overrun its own.
+    pub minutes: Option<i32>,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -88,7 +102,7 @@ pub struct TestOptions {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Length {
-    /// Only the tests that start no guests.
+    /// Only the tests that need no root and no installed package.
     Quick,
     #[default]
     Ordinary,
@@ -126,6 +140,8 @@ impl Command {
                 Ok(Command::Suites { install, arguments })
             }
             Some("test") => test(rest),
+            Some("lint") => flags(rest, &[NO_INSTALL]).map(|on| Command::Lint { install: !on[0] }),
+            Some("shares") => share_options(rest),
             Some("fuzz") => {
                 let (install, names) = split_install_flag(rest);
                 let packages = names.iter().map(|name| name.display().to_string()).collect();
@@ -193,6 +209,27 @@ fn test(rest: Vec<OsString>) -> Result<Command> {
         bail!("test: filters cannot be combined with --quick, --share or --part");
     }
     Ok(Command::Test { install, options })
+}
+
+fn share_options(rest: Vec<OsString>) -> Result<Command> {
+    let (mut install, mut options) = (true, ShareOptions::default());
+    let mut rest = rest.into_iter().map(|argument| argument.display().to_string());
+    while let Some(argument) = rest.next() {
+        match argument.as_str() {
+            NO_INSTALL => install = false,
+            "--run" => options.run = true,
+            "--since" => options.since = Some(rest.next().context("--since needs a commit")?),
+            "--minutes" => {
+                let minutes = rest.next().and_then(|text| text.parse().ok());
+                options.minutes = Some(minutes.context("--minutes needs a whole number")?);
+            }
+            _ => bail!("shares: unknown argument {argument}"),
+        }
+    }
+    if options.minutes.is_some() && !options.run {
+        bail!("shares: --minutes needs --run");
+    }
+    Ok(Command::Shares { install, options })
 }
 
 fn share(argument: Option<&str>) -> Result<usize> {
@@ -264,7 +301,7 @@ mod tests {
     fn share_option_must_be_in_range_and_conflicts_with_full_and_filters() {
         let options = TestOptions { length: Length::Share(5), ..TestOptions::default() };
         assert_eq!(parse("test --share 5").unwrap(), Command::Test { install: true, options });
-        for invalid in ["", "0", "9", "one", "1 --share 2", "1 --full", "1 redis"] {
+        for invalid in ["", "0", "12", "one", "1 --share 2", "1 --full", "1 redis"] {
             assert!(parse(&format!("test --share {invalid}")).is_err(), "{invalid}");
         }
     }

@@ -6,7 +6,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use serde_json::Value;
 
 use crate::process::{self, capture, succeed};
@@ -43,7 +43,7 @@ pub enum Profile {
 }
 
 impl Profile {
-    pub fn flags(self) -> Vec<String> {
+    fn flags(self) -> Vec<String> {
         let features = match self {
             Profile::Minimal => DEV_FEATURES.to_owned(),
             Profile::Dev => format!("{DEV_FEATURES},berth/bench"),
@@ -111,12 +111,13 @@ impl Workspace {
     /// Like [`Workspace::build_berth`], but embeds the guest agent in every profile.
     pub fn build_berth_with_agent(&self, profile: Profile) -> Result<PathBuf> {
         let mut cargo = self.cargo(["build", "--package=berth"]);
-        cargo.env("BERTH_AGENT", self.build_guest()?);
+        // The feature gives this build its own artifacts, so that the binary without an agent stays fresh.
+        cargo.env("BERTH_AGENT", self.build_guest()?).arg("--features=berth/agent");
         self.finish_berth(cargo, profile)
     }
 
     fn finish_berth(&self, mut cargo: Command, profile: Profile) -> Result<PathBuf> {
-        succeed(cargo.args(profile.flags()))?;
+        succeed(self.with_profile(&mut cargo, profile))?;
         let folder = if profile == Profile::Release { "release" } else { "debug" };
         Ok(self.target.join(folder).join("berth"))
     }
@@ -155,30 +156,21 @@ impl Workspace {
         succeed(cases.envs(environment.iter().map(|(name, value)| (name, value))))
     }
 
-    pub fn check_format(&self) -> Result<()> {
-        succeed(&mut self.cargo(["fmt", "--all", "--check"]))
-    }
-
-    /// Runs Clippy on every target, and again on `berth` with the minimal profile of `cargo xtask
-    /// up`. Clippy's messages are returned in the error, because the output of concurrent tests
-    /// would bury them.
-    pub fn check_lints(&self) -> Result<()> {
-        let mut everything = self.dev(&["clippy", "--workspace", "--all-targets"]);
-        let mut minimal = self.cargo(["clippy", "--package=berth"]);
-        for clippy in [&mut everything, minimal.args(Profile::Minimal.flags())] {
-            clippy.args(["--quiet", "--", "-D", "warnings"]);
-            let output = clippy.output().context("cannot run `cargo clippy`")?;
-            let messages = String::from_utf8_lossy(&output.stderr);
-            ensure!(output.status.success(), "`cargo clippy`: {}\n{messages}", output.status);
+    /// Adds a profile's flags and variables to a command of Cargo or nextest.
+    pub fn with_profile<'a>(&self, cargo: &'a mut Command, profile: Profile) -> &'a mut Command {
+        if profile != Profile::Release {
+            cargo.env("RUSTC_WORKSPACE_WRAPPER", self.root.join("xtask/rustc-wrapper"));
+            // Incremental compilation slows the first build down, and triples its size.
+            cargo.env("CARGO_INCREMENTAL", env::var_os("CARGO_INCREMENTAL").unwrap_or("0".into()));
         }
-        Ok(())
+        cargo.args(profile.flags())
     }
 
     /// Returns a Cargo subcommand with the features of the development build. The caller selects
     /// the packages, which must include `berth`.
     pub fn dev(&self, subcommand: &[&str]) -> Command {
         let mut cargo = self.cargo(subcommand);
-        cargo.args(Profile::Dev.flags());
+        self.with_profile(&mut cargo, Profile::Dev);
         cargo
     }
 

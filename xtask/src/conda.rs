@@ -2,12 +2,13 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 
 use crate::cache::Cache;
 use crate::process::{command, find, succeed};
+use crate::python;
 use crate::steps::print_progress;
 
 /// Returns the path of the program `name`, and fetches it on first use. The rest of the package is
@@ -15,24 +16,29 @@ use crate::steps::print_progress;
 pub fn program(cache: &Cache, package: &str, version: &str, name: &str) -> Result<PathBuf> {
     let entry = Path::new(package).join(version);
     if !cache.path(&entry).is_dir() {
-        let mut create = command(find("micromamba").context("micromamba is not installed")?);
         print_progress(&format!("fetching {package} {version} (into the cache, not installed)"));
         cache.publish(&entry, |folder| {
             let work = tempfile::tempdir_in(folder)?;
             let prefix = work.path().join("prefix");
-            create.args([
-                "create",
-                "--yes",
-                "--quiet",
-                "--override-channels",
-                "--channel=conda-forge",
-            ]);
-            create.arg("--root-prefix").arg(work.path().join("root")).arg("--prefix").arg(&prefix);
-            create.arg(format!("{package}={version}"));
+            let mut create = installer(&format!("{package}={version}"), &prefix, work.path())?;
             succeed(create.stdout(Stdio::from(std::io::stderr())))?;
             fs::copy(prefix.join("bin").join(name), folder.join(name))?;
             Ok(())
         })?;
     }
     Ok(cache.path(entry).join(name))
+}
+
+fn installer(package: &str, prefix: &Path, work: &Path) -> Result<Command> {
+    let (root, environment) = (work.join("root"), work.join("python"));
+    if let Some(micromamba) = find("micromamba") {
+        let mut create = command(micromamba);
+        create.args(["create", "--yes", "--quiet", "--override-channels", "--channel=conda-forge"]);
+        create.arg("--root-prefix").arg(root).arg("--prefix").arg(prefix).arg(package);
+        return Ok(create);
+    }
+    python::RATTLER.install(&environment)?;
+    let mut python = command(environment.join("bin/python"));
+    python.args(["-c", include_str!("conda.py"), package]).arg(prefix).arg(root);
+    Ok(python)
 }

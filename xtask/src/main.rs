@@ -11,12 +11,16 @@ mod arguments;
 mod assets;
 mod bench;
 mod bench_etcd;
+#[cfg(test)]
+mod build_cache_tests;
 mod cargo;
 mod compose;
 mod conda;
+mod console;
 mod fuzz;
 mod images;
 mod lab;
+mod lint;
 mod nextest;
 mod package;
 mod python;
@@ -58,6 +62,8 @@ fn run(command: Command) -> Result<()> {
         Command::Help => print!("{USAGE}\n{}", test::parts::help()),
         Command::Up { install, release, arguments } => up::up(install, release, arguments)?,
         Command::Test { install, options } => test::test(install, &options)?,
+        Command::Lint { install } => lint::run(install)?,
+        Command::Shares { install, options } => test::budget::shares(install, &options)?,
         Command::Fuzz { install, packages } => fuzz::run(&Workspace::find()?, install, &packages)?,
         Command::Bench { install, arguments } => bench::run(install, arguments)?,
         Command::BenchEtcd { install, arguments } => bench_etcd::run(install, arguments)?,

@@ -6,6 +6,7 @@
 
 mod licences;
 
+use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
@@ -17,7 +18,7 @@ use crate::cargo::{Profile, Workspace};
 use crate::packages::Apt;
 use crate::process::{capture, command, succeed};
 use crate::steps::Steps;
-use crate::{assets, tools};
+use crate::{assets, images, packages, tools};
 
 /// Debian requires a maintainer's email address. The project has none, so this address is in a
 /// reserved domain.
@@ -69,6 +70,23 @@ pub fn build(install: bool, dev: bool) -> Result<[PathBuf; 2]> {
         succeed(lintian.arg(&package).stdout(std::io::stderr()))?;
         Ok([package, tarball])
     })
+}
+
+/// Builds and lints the development package, and runs a container from it while the checkout and
+/// the cache are hidden. `path` is a search path with a `docker` client.
+pub fn test(workspace: &Workspace, install: bool, path: &OsStr) -> Result<()> {
+    let (cache, built) = (Cache::open()?, build(install, true));
+    // Put the binary that other tests use back into the target directory.
+    workspace.build_tests()?;
+    let [package, _] = built?;
+    let mut variable = OsString::from("PATH=");
+    variable.push(path);
+    let mut run = command(if packages::is_root() { "env" } else { "sudo" });
+    run.args(["unshare", "--mount", "--net", "env", "--ignore-environment"]).arg(variable);
+    run.arg(workspace.root.join("tests/package/run.sh")).arg(package);
+    run.arg(images::prepare_busybox(&cache, &Apt::new(install))?);
+    run.args([&workspace.target, &workspace.root, &cache.path("")]);
+    succeed(run.stdout(std::io::stderr()))
 }
 
 /// Returns a version that increases with each commit, so that apt treats a later build as an

@@ -23,6 +23,8 @@ pub const SCHEMATHESIS: Program = Program { name: "schemathesis", version: "4.32
 pub const RUFF: Program = Program { name: "ruff", version: "0.17.8" };
 /// Checks the types of the benchmarks.
 pub const MYPY: Program = Program { name: "mypy", version: "2.5.0" };
+/// Conda's installer, as a library.
+pub const RATTLER: Program = Program { name: "py-rattler", version: "0.30.0" };
 
 impl Program {
     /// Returns the program's path: the installed program if there is one, or else a copy that is
@@ -49,7 +51,7 @@ impl Program {
     }
 
     /// Creates the environment from scratch, discarding anything that an interrupted run left.
-    fn install(&self, environment: &Path) -> Result<()> {
+    pub fn install(&self, environment: &Path) -> Result<()> {
         let mut virtualenv = command("virtualenv");
         virtualenv
             .args(["--quiet", "--clear"])

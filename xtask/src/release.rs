@@ -24,11 +24,15 @@ pub const TEST: &str =
 /// Returns the path of the previous release's binary, and builds it if it is not cached.
 pub fn previous(repository: &Path, cache: &Cache) -> Result<OsString> {
     let entry = cache.path("releases").join(PREVIOUS);
-    if !entry.is_dir() {
+    if !is_cached(cache) {
         check_history(repository, PREVIOUS)?;
         cache.publish(&entry, |folder| build(repository, PREVIOUS, folder))?;
     }
     Ok(entry.join("berth").into())
+}
+
+pub fn is_cached(cache: &Cache) -> bool {
+    cache.path("releases").join(PREVIOUS).is_dir()
 }
 
 fn git(repository: &Path) -> std::process::Command {

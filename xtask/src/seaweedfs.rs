@@ -22,6 +22,6 @@ pub fn prepare(cache: &Cache) -> Result<PathBuf> {
         return Ok(own.into());
     }
     conda::program(cache, "seaweedfs", VERSION, "weed").with_context(|| {
-        format!("a test needs SeaweedFS: install micromamba, or set {VARIABLE} to `weed`")
+        format!("a test needs SeaweedFS: make conda-forge reachable, or set {VARIABLE} to `weed`")
     })
 }

@@ -63,6 +63,10 @@ impl Steps {
         Ok((first?, second.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?))
     }
 
+    pub fn elapsed(&self) -> Duration {
+        self.started.elapsed()
+    }
+
     /// Formats a summary table with the duration of each step.
     pub fn table(&self) -> String {
         let width =

@@ -50,7 +50,15 @@ pub fn to_make_images() -> Vec<Tool> {
     tools
 }
 
-/// Programs that `cargo xtask test --quick` needs.
+/// Programs that `cargo xtask lint` needs.
+pub fn to_lint() -> Vec<Tool> {
+    vec![
+        tool("virtualenv", "virtualenv", "creates virtual environments for ruff and mypy"),
+        tool("npm", "npm", "checks the web console"),
+    ]
+}
+
+/// Programs that the unit tests need.
 pub fn to_test_without_guests() -> Vec<Tool> {
     let mut tools = to_run();
     tools.push(tool(
@@ -59,11 +67,7 @@ pub fn to_test_without_guests() -> Vec<Tool> {
         "reads the base disks that berth builds from images",
     ));
     tools.push(tool("curl", "curl", "queries the API and reads metrics"));
-    tools.push(tool(
-        "virtualenv",
-        "virtualenv",
-        "creates virtual environments for ruff and schemathesis",
-    ));
+    tools.push(tool("git", "git", "provides the history of the sources"));
     tools
 }
 
@@ -72,7 +76,7 @@ pub fn to_test() -> Vec<Tool> {
     let mut tools = to_test_without_guests();
     tools.extend(to_make_images());
     tools.extend(to_build_release());
-    tools.push(tool("git", "git", "provides the sources of the previous release"));
+    tools.push(tool("virtualenv", "virtualenv", "creates virtual environments for test tools"));
     tools.push(tool("perl", "perl-base", "connects to containers from outside"));
     tools.push(tool(
         "docker-compose",
@@ -80,7 +84,7 @@ pub fn to_test() -> Vec<Tool> {
         "is the standalone Compose that preceded the plugin",
     ));
     tools.push(tool("keepalived", "keepalived", "moves a service's address between hosts"));
-    tools.push(tool("npm", "npm", "checks and tests the web console"));
+    tools.push(tool("npm", "npm", "tests the web console"));
     tools.push(tool("chromium", "chromium", "is the browser of those tests"));
     tools
 }

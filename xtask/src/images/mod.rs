@@ -68,17 +68,7 @@ pub fn prepare_busybox(cache: &Cache, apt: &Apt) -> Result<PathBuf> {
 /// this set's images, so a test that loads an image outside its set always fails, even on a machine
 /// that has cached all images.
 pub fn prepare(cache: &Cache, apt: &Apt, set: ImageSet) -> Result<PathBuf> {
-    let (folder, smaller) = match set {
-        ImageSet::Busybox => ("busybox", None),
-        ImageSet::Basic => ("basic-images", Some(ImageSet::Busybox)),
-        ImageSet::All => ("images", Some(ImageSet::Basic)),
-    };
-    let mut key = Sha256::new();
-    for source in SOURCES {
-        let program = source.split("#[cfg(test)]").next().unwrap_or_default();
-        key.update(Sha256::digest(program));
-    }
-    let entry = Path::new(folder).join(hex::encode(&key.finalize()[..8]));
+    let (entry, smaller) = entry(set);
     if cache.path(&entry).is_dir() {
         return Ok(cache.path(&entry));
     }
@@ -103,6 +93,26 @@ pub fn prepare(cache: &Cache, apt: &Apt, set: ImageSet) -> Result<PathBuf> {
         }
         fs::remove_dir_all(&work).with_context(|| format!("cannot remove {}", work.display()))
     })
+}
+
+pub fn is_cached(cache: &Cache, set: ImageSet) -> bool {
+    cache.path(entry(set).0).is_dir()
+}
+
+/// Returns the set's path in the cache, and the next smaller set.
+fn entry(set: ImageSet) -> (PathBuf, Option<ImageSet>) {
+    let (folder, smaller) = match set {
+        ImageSet::Busybox => ("busybox", None),
+        ImageSet::Basic => ("basic-images", Some(ImageSet::Busybox)),
+        ImageSet::All => ("images", Some(ImageSet::Basic)),
+    };
+    let mut key = Sha256::new();
+    for source in SOURCES {
+        let program = source.split("#[cfg(test)]").next().unwrap_or_default();
+        key.update(Sha256::digest(program));
+    }
+    let entry = Path::new(folder).join(hex::encode(&key.finalize()[..8]));
+    (entry, smaller)
 }
 
 /// The Debian file systems that the recipes are based on. They are built in parallel, because each

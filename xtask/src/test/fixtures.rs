@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `BERTH_ASSETS` | the directory of kernel and initramfs |
 //! | `BERTH_IMAGES` | the directory of image archives |
-//! | `PROMETHEUS`, `PROMTOOL`, `DOCKER_REGISTRY`, `DOCKER_COMPOSE`, `SCHEMATHESIS` | the paths of these programs |
+//! | `PROMETHEUS`, `PROMTOOL`, `DOCKER_REGISTRY`, `DOCKER_COMPOSE` | the paths of these programs |
 //! | `BERTH_SUITES_CACHE` | the directory for the client generators |
 //! | `NFS_GANESHA` | the directories of an NFS server's packages |
 //! | `PATH` | a search path with a `docker` client |
@@ -24,7 +24,6 @@ use crate::compose;
 use crate::images::{self, ImageSet};
 use crate::packages::{self, Apt};
 use crate::process::search_path;
-use crate::python;
 use crate::steps::Steps;
 
 /// The environment variable equivalent of `berth up --accelerator`.
@@ -43,10 +42,6 @@ pub fn prepare(
     let programs = steps.step("borrowed programs", "Debian's archive must be reachable", || {
         TestProgram::prepare(&cache, &apt)
     })?;
-    let schemathesis =
-        steps.step("schemathesis", "the Python index must be reachable the first time", || {
-            python::SCHEMATHESIS.prepare(&cache)
-        })?;
     let compose =
         steps.step("compose", "Debian's archive must be reachable the first time", || {
             compose::prepare(&cache)
@@ -64,7 +59,6 @@ pub fn prepare(
         ("DOCKER_REGISTRY".to_owned(), programs.registry.into()),
         ("DOCKER_COMPOSE".to_owned(), compose.into()),
         ("NFS_GANESHA".to_owned(), programs.nfs_server),
-        ("SCHEMATHESIS".to_owned(), schemathesis.into()),
         ("BERTH_SUITES_CACHE".to_owned(), cache.path("suites").into()),
         ("PATH".to_owned(), programs.path),
     ];

@@ -1,14 +1,14 @@
-//! `cargo xtask test`: runs the lints and the tests, including those with real guests.
+//! `cargo xtask test`: runs the tests, including those with real guests.
 //!
-//! Cheap checks come first. [`fixtures`] prepares the guests' prerequisites, [`parts`] and
-//! [`shares`] divide the tests, and [`runs`] runs them. Clippy runs in parallel with the tests,
-//! using idle CPU time.
+//! [`fixtures`] prepares the guests' prerequisites, [`parts`] and [`shares`] divide the tests,
+//! [`budget`] chooses shares for CI, and [`runs`] runs them.
 //!
 //! Tests get `BERTH_BIN` (the binary), `BERTH_FUZZ` (seconds for each parser) and `BERTH_TEMPLATES`
 //! (the directory in which cells share VM templates). With `--long` they also get `BERTH_LONG=1`.
-//! One test gets `BERTH_PREVIOUS` (the previous release), and another gets `SEAWEEDFS` (an S3
-//! server).
+//! Single tests get `BERTH_PREVIOUS` (the previous release), `SEAWEEDFS` (an S3 server) and
+//! `SCHEMATHESIS`.
 
+pub mod budget;
 mod fixtures;
 pub mod parts;
 mod runs;
@@ -16,20 +16,21 @@ pub mod shares;
 
 use crate::fuzz;
 use std::ffi::OsString;
+use std::path::Path;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 
 use crate::arguments::{Length, TestOptions};
 use crate::cache::Cache;
 use crate::cargo::Workspace;
 use crate::images::ImageSet;
 use crate::packages::Apt;
-use crate::process::{command, succeed};
+use crate::process::succeed;
 use crate::python;
 use crate::release;
 use crate::seaweedfs;
 use crate::steps::{Steps, print_progress};
-use crate::tools;
+use crate::{console, package, tools};
 use parts::{Part, Work};
 use runs::{Runner, Tests};
 
@@ -47,7 +48,7 @@ pub fn test(install: bool, options: &TestOptions) -> Result<()> {
         }
     };
     print_share_hint();
-    let outcome = all(&mut steps, install, options);
+    let outcome = all(&mut steps, install, options, templates()?.path());
     eprintln!("\n{}", steps.table());
     print_share_hint();
     if outcome.is_ok() {
@@ -66,46 +67,46 @@ pub fn print_environment(install: bool) -> Result<()> {
 
 /// Builds berth and the fixtures, and returns the variables that tests with guests get.
 pub fn environment(install: bool) -> Result<Environment> {
-    prepare(&mut Steps::new(), &Workspace::find()?, install, Some(ImageSet::All), |_| Ok(()))
+    Apt::new(install).ensure(&tools::to_test())?;
+    let mut environment =
+        prepare(&mut Steps::new(), &Workspace::find()?, install, Some(ImageSet::All))?;
+    environment.push(schemathesis()?);
+    Ok(environment)
 }
 
-fn all(steps: &mut Steps, install: bool, options: &TestOptions) -> Result<()> {
+fn schemathesis() -> Result<(String, OsString)> {
+    Ok(("SCHEMATHESIS".to_owned(), python::SCHEMATHESIS.prepare(&Cache::open()?)?.into()))
+}
+
+/// Creates the directory of shared VM templates. It is on the same file system as the test cells'
+/// state directories, so that cells can hard-link them.
+fn templates() -> Result<tempfile::TempDir> {
+    Ok(tempfile::Builder::new().prefix("berth-templates-").tempdir()?)
+}
+
+fn all(steps: &mut Steps, install: bool, options: &TestOptions, templates: &Path) -> Result<()> {
     let workspace = Workspace::find()?;
     workspace.warn_if_low_disk_space()?;
-    steps.step("format", "`cargo fmt --all` fixes it", || workspace.check_format())?;
     let parts = parts::selected(options)?;
     let images = parts.iter().filter_map(|part| part.work.images()).max();
-    let mut environment = prepare(steps, &workspace, install, images, |steps| {
-        steps.step("ruff", "see its messages above", || {
-            let mut ruff = command(python::RUFF.prepare(&Cache::open()?)?);
-            succeed(ruff.args(["check", "--quiet", "--no-cache"]).current_dir(&workspace.root))
+    if options.length != Length::Quick {
+        let tools =
+            if images.is_some() { tools::to_test() } else { tools::to_test_without_guests() };
+        steps.step("programs", "install the packages named below and try again", || {
+            Apt::new(install).ensure(&tools)
         })?;
-        steps.step("mypy", "see its messages above", || {
-            let mut mypy = command(python::MYPY.prepare(&Cache::open()?)?);
-            mypy.args(["--strict", "--no-error-summary", "tests/bench", "--cache-dir"]);
-            succeed(mypy.arg(workspace.target.join("mypy")).current_dir(&workspace.root))
-        })
-    })?;
+    }
+    let mut environment = prepare(steps, &workspace, install, images)?;
     let runner = steps.step("nextest", SEE_CARGO, || Runner::new(&workspace, &options.filters))?;
     let is_long = options.length == Length::Long;
     environment.push(("BERTH_FUZZ".to_owned(), if is_long { "10" } else { "1" }.into()));
     if is_long {
         environment.push(("BERTH_LONG".to_owned(), "1".into()));
     }
-    // Put the shared VM templates on the same file system as the test cells' state directories, so
-    // that cells can hard-link them.
-    let templates = tempfile::Builder::new().prefix("berth-templates-").tempdir()?;
-    environment.push(("BERTH_TEMPLATES".to_owned(), templates.path().into()));
-    let lint = |steps: &mut Steps| {
-        lower_priority(19)?;
-        steps.step("clippy", "see its messages below", || workspace.check_lints())
-    };
-    let test = |steps: &mut Steps| {
-        run_parts(steps, parts, |part| {
-            run(&workspace, &runner, install, part, is_long, environment.clone())
-        })
-    };
-    steps.in_parallel(test, lint).map(drop)
+    environment.push(("BERTH_TEMPLATES".to_owned(), templates.into()));
+    run_parts(steps, parts, |part| {
+        run(&workspace, &runner, install, part, is_long, environment.clone())
+    })
 }
 
 /// Runs every part of the test run, even after one has failed, and returns the first failure.
@@ -119,7 +120,9 @@ fn run_parts(
         let advice = match part.work {
             Work::Console => "see \"The console\" in CONTRIBUTING.md",
             Work::Tests(_) => "`cargo xtask test NAME` runs a failed test alone",
-            Work::Seeds | Work::Fuzz | Work::AgentCases | Work::DocTests => "see the output above",
+            Work::Seeds | Work::Fuzz | Work::AgentCases | Work::Package | Work::DocTests => {
+                "see the output above"
+            }
         };
         steps.step(part.name, advice, || run(part))
     };
@@ -149,24 +152,15 @@ fn lower_priority(increment: i32) -> Result<()> {
     Ok(())
 }
 
-/// Installs the required programs, then runs `check` and the build. In parallel, prepares the guest
-/// fixtures unless `images` is `None`.
+/// Builds the tests. In parallel, prepares the guest fixtures unless `images` is `None`.
 fn prepare(
     steps: &mut Steps,
     workspace: &Workspace,
     install: bool,
     images: Option<ImageSet>,
-    check: impl FnOnce(&mut Steps) -> Result<()>,
 ) -> Result<Environment> {
-    let tools = if images.is_some() { tools::to_test() } else { tools::to_test_without_guests() };
-    steps.step("programs", "install the packages named below and try again", || {
-        Apt::new(install).ensure(&tools)
-    })?;
     let (berth, mut environment) = steps.in_parallel(
-        |steps| {
-            check(steps)?;
-            steps.step("build", SEE_CARGO, || workspace.build_tests())
-        },
+        |steps| steps.step("build", SEE_CARGO, || workspace.build_tests()),
         |steps| {
             images.map_or(Ok(Vec::new()), |set| fixtures::prepare(steps, workspace, install, set))
         },
@@ -186,14 +180,10 @@ fn run(
     match part.work {
         Work::Seeds => workspace.run_seeds(SEEDS),
         Work::Fuzz => fuzz::run(workspace, install, &[]),
-        Work::Console => {
-            ["ci --ignore-scripts --no-audit --no-fund --prefer-offline", "run check", "test"]
-                .iter()
-                .try_for_each(|line| {
-                    let mut npm = command("npm");
-                    npm.args(line.split(' ')).current_dir(workspace.root.join("console"));
-                    succeed(npm.envs(environment.clone()).stdout(std::io::stderr()))
-                })
+        Work::Console => succeed(console::script(workspace, "test:all")?.envs(environment)),
+        Work::Package => {
+            let (_, path) = environment.iter().find(|it| it.0 == "PATH").context("no fixtures")?;
+            package::test(workspace, install, path)
         }
         Work::AgentCases => {
             let busybox = Apt::new(install).unpacked(&Cache::open()?, "busybox-static", false)?;
@@ -205,6 +195,9 @@ fn run(
             if selected.contains(release::TEST) {
                 let previous = release::previous(&workspace.root, &Cache::open()?)?;
                 environment.push(("BERTH_PREVIOUS".to_owned(), previous));
+            }
+            if selected.iter().any(|test| test.contains(" placement_api::")) {
+                environment.push(schemathesis()?);
             }
             if selected.contains(seaweedfs::TEST) {
                 let program = seaweedfs::prepare(&Cache::open()?)?;

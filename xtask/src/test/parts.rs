@@ -3,7 +3,7 @@
 use anyhow::{Context, Result};
 
 use super::runs::Tests;
-use super::shares::{INTERFACES, SHARES};
+use super::shares::{API, INTERFACES, SHARES};
 use crate::arguments::{Length, TestOptions};
 use crate::images::ImageSet;
 
@@ -23,14 +23,15 @@ pub enum Work {
     Fuzz,
     /// The guest agent's test cases in `guest/examples/real_guest`.
     AgentCases,
-    /// The lints and browser tests of `console`.
+    /// The browser tests of `console`.
     Console,
     /// The examples in doc comments.
     DocTests,
+    /// Builds the package, and runs a container from it.
+    Package,
 }
 
-const UNITS: Part =
-    tests("units", "tests without guests; the simulator on new seeds", Tests::Units);
+const UNITS: Part = tests("units", "tests without guests", Tests::Units);
 const PARSERS: Part = tests("parsers", "", Tests::Parsers { seconds: 1 });
 const CONSOLE: Part =
     Part { name: "console", about: "the web console in Chromium", work: Work::Console };
@@ -38,7 +39,13 @@ pub const AGENT: Part =
     Part { name: "agent", about: "the guest agent alone, in real guests", work: Work::AgentCases };
 pub const DOC_TESTS: Part =
     Part { name: "doc-tests", about: "the examples in doc comments", work: Work::DocTests };
-const QUICK: &[Part] = &[UNITS, PARSERS];
+pub const PACKAGE: Part = Part {
+    name: "package",
+    about: "a container from the development package",
+    work: Work::Package,
+};
+pub const SWEEPS: Part = tests("sweeps", "the simulators on new seeds", Tests::Sweeps);
+const QUICK: &[Part] = &[tests("units", "", Tests::SelfContained), PARSERS];
 pub const ORDINARY: &[Part] = &[UNITS, PARSERS, CONSOLE, tests("cells", "", Tests::OutsideShares)];
 const NAMED: &[Part] = &[tests("tests", "", Tests::Named)];
 
@@ -46,6 +53,8 @@ const NAMED: &[Part] = &[tests("tests", "", Tests::Named)];
 /// than 40 minutes on two idle cores.
 pub const LONG: &[Part] = &[
     UNITS,
+    SWEEPS,
+    PACKAGE,
     Part {
         name: "parsers",
         about: "coverage-guided fuzzing: `cargo xtask fuzz`",
@@ -106,12 +115,15 @@ impl Work {
     /// The container images that these tests need, or `None` if they need no guest fixtures at all.
     pub fn images(self) -> Option<ImageSet> {
         match self {
-            Work::Tests(Tests::Units | Tests::Parsers { .. })
+            Work::Tests(
+                Tests::Units | Tests::SelfContained | Tests::Sweeps | Tests::Parsers { .. },
+            )
             | Work::Seeds
             | Work::Fuzz
             | Work::DocTests => None,
-            Work::Tests(Tests::OutsideShares | Tests::Listed(INTERFACES))
+            Work::Tests(Tests::OutsideShares | Tests::Listed(INTERFACES | API))
             | Work::AgentCases
+            | Work::Package
             | Work::Console => Some(ImageSet::Basic),
             Work::Tests(Tests::Listed(_) | Tests::OutsideLongParts | Tests::Named) => {
                 Some(ImageSet::All)
@@ -126,8 +138,10 @@ pub fn selected(options: &TestOptions) -> Result<Vec<&'static Part>> {
         _ if !options.filters.is_empty() => NAMED,
         Length::Quick => QUICK,
         Length::Ordinary => ORDINARY,
-        Length::Share(number) => SHARES[number - 1],
-        Length::Full => return Ok(ORDINARY.iter().chain(SHARES.into_iter().flatten()).collect()),
+        Length::Share(number) => SHARES[number - 1].parts,
+        Length::Full => {
+            return Ok(ORDINARY.iter().chain(SHARES.iter().flat_map(|it| it.parts)).collect());
+        }
         Length::Long => LONG,
     };
     if options.parts.is_empty() {
@@ -149,6 +163,7 @@ pub fn listed() -> Vec<&'static str> {
         | Work::Fuzz
         | Work::AgentCases
         | Work::Console
+        | Work::Package
         | Work::DocTests => &[],
     };
     LONG.iter().flat_map(modules).copied().collect()

@@ -24,6 +24,9 @@ const END_TO_END: &str = "berth-tests::whole";
 const LIGHT_MODULES: [&str; 3] = ["tidy::", "manual::", "released_names::"];
 /// Tests of the node that need fixtures.
 const NODE_TESTS: [&str; 3] = ["berth-node::power_cut", "berth-node::real_guest", seaweedfs::TEST];
+const SWEEPS: &str = "test(/::(simulated_cells_pass_every_|swarm_seeds_pass_)/)";
+/// Unit tests that need root or a program of [`crate::tools::to_test_without_guests`].
+const HOST_TESTS: &[&str] = &["none()"];
 /// The environment variable that passes [`Runner::binaries`] to the test that lists all tests.
 const BINARIES_VARIABLE: &str = "BERTH_TEST_BINARIES";
 /// Maximum number of test cells that run concurrently. Each cell has a dozen processes, plus its
@@ -38,8 +41,12 @@ const FUZZ_TESTS_PER_CPU: usize = 4;
 /// A selection of `#[test]` functions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tests {
-    /// All tests that need no fixtures, except the fuzz tests.
+    /// All tests that need no fixtures, except the fuzz tests and the sweeps.
     Units,
+    /// The tests of [`Tests::Units`] that need no root and no installed package.
+    SelfContained,
+    /// The simulators on hundreds of seeds.
+    Sweeps,
     /// The fuzz tests, each running for `seconds`.
     Parsers { seconds: u32 },
     /// All tests that need guest fixtures, except the tests that only `--full` adds.
@@ -59,7 +66,11 @@ impl Tests {
         let heavy = format!("({node} | (binary_id({END_TO_END}) - {light}))");
         let parsers = "(binary(parsers) | test(/(^|::)parsers::/) | package(berth-fuzz))";
         match self {
-            Tests::Units => format!("not ({parsers} | {heavy})"),
+            Tests::Units => format!("not ({parsers} | {heavy} | {SWEEPS})"),
+            Tests::SelfContained => {
+                format!("({}) - ({})", Tests::Units.filterset(), HOST_TESTS.join(" | "))
+            }
+            Tests::Sweeps => SWEEPS.to_owned(),
             Tests::Parsers { .. } => format!("{parsers} - {heavy}"),
             Tests::OutsideShares => format!("{heavy} - {}", filterset_of(&shares::listed())),
             Tests::OutsideLongParts => format!("{heavy} - {}", filterset_of(&parts::listed())),
@@ -71,7 +82,7 @@ impl Tests {
     fn threads(self) -> usize {
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
         match self {
-            Tests::Units => cpus * UNIT_TESTS_PER_CPU,
+            Tests::Units | Tests::SelfContained | Tests::Sweeps => cpus * UNIT_TESTS_PER_CPU,
             Tests::Parsers { .. } => cpus * FUZZ_TESTS_PER_CPU,
             Tests::OutsideShares | Tests::OutsideLongParts | Tests::Listed(_) | Tests::Named => {
                 CELLS_MAX.min(cpus + 1)
@@ -92,9 +103,10 @@ fn filterset_of(entries: &[&str]) -> String {
 pub struct Runner<'a> {
     workspace: &'a Workspace,
     nextest: PathBuf,
-    /// A file that lists the built test programs. Given this file, nextest does not run `cargo
-    /// test`, which would wait for Clippy's lock on the target directory.
+    /// Files that describe the built test programs and the workspace, so that nextest does not run
+    /// Cargo for each selection.
     binaries: NamedTempFile,
+    metadata: NamedTempFile,
     /// Substrings of the test names to run. Empty means all tests.
     filters: &'a [String],
 }
@@ -107,11 +119,20 @@ impl<'a> Runner<'a> {
             fs::copy(inherited, &binaries)?;
         } else {
             let mut list = command(&nextest);
-            list.args(["nextest", "list", "--workspace", "--tests"]).args(Profile::Dev.flags());
+            workspace.with_profile(
+                list.args(["nextest", "list", "--workspace", "--tests"]),
+                Profile::Dev,
+            );
             list.args(["--list-type=binaries-only", "--message-format=json", "--cargo-quiet"]);
             succeed(list.current_dir(&workspace.root).stdout(binaries.reopen()?))?;
         }
-        Ok(Runner { workspace, nextest, binaries, filters })
+        let metadata = NamedTempFile::with_prefix("berth-test-metadata-")?;
+        succeed(
+            workspace
+                .cargo(["metadata", "--format-version=1", "--no-deps"])
+                .stdout(metadata.reopen()?),
+        )?;
+        Ok(Runner { workspace, nextest, binaries, metadata, filters })
     }
 
     pub fn run(&self, tests: Tests, profile: &str, environment: &Environment) -> Result<()> {
@@ -146,6 +167,7 @@ impl<'a> Runner<'a> {
     fn command(&self, verb: &str, tests: Tests) -> Command {
         let mut nextest = command(&self.nextest);
         nextest.args(["nextest", verb, "--binaries-metadata"]).arg(self.binaries.path());
+        nextest.arg("--cargo-metadata").arg(self.metadata.path());
         nextest.args(["-E", &tests.filterset()]).args(self.filters);
         nextest.current_dir(&self.workspace.root);
         nextest
@@ -169,7 +191,9 @@ mod tests {
             let tests = match part.work {
                 Work::Tests(tests) => tests,
                 Work::Fuzz => Tests::Parsers { seconds: 0 },
-                Work::Seeds | Work::AgentCases | Work::Console | Work::DocTests => continue,
+                Work::Seeds | Work::AgentCases | Work::Console | Work::Package | Work::DocTests => {
+                    continue;
+                }
             };
             for test in runner.list(tests).unwrap() {
                 assert!(missing.remove(&test), "{test} runs a second time in part {}", part.name);
@@ -191,7 +215,7 @@ mod tests {
                 Work::Tests(Tests::Parsers { .. } | Tests::Listed(shares::ON_QEMU_10))
             )
         };
-        let shares = SHARES.into_iter().flatten().filter(is_new);
+        let shares = SHARES.iter().flat_map(|it| it.parts).filter(is_new);
         assert_each_runs_once(&runner, all.clone(), ORDINARY.iter().chain(shares));
         assert_each_runs_once(&runner, all.clone(), LONG.iter());
 

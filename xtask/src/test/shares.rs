@@ -1,29 +1,112 @@
-//! Divides the tests that `--full` adds to the ordinary run into shares (shards), so that each CI
-//! run can take one.
+//! Divides the tests that `--full` adds to the ordinary run into shares (shards), so that a CI
+//! run can take as many as it has time for.
 //!
 //! A test that is in no share belongs to the ordinary run. Keep each share within 20 minutes on two
 //! cores.
 
 use anyhow::{Context, Result};
 
-use super::parts::{AGENT, DOC_TESTS, Part, tests};
+use super::parts::{AGENT, DOC_TESTS, PACKAGE, Part, SWEEPS, tests};
 use super::runs::Tests;
 use crate::cargo::Workspace;
 use crate::process::{capture, command};
 use crate::seaweedfs;
 
-pub const SHARES: [&[Part]; 8] = [
-    &[tests("storage", "", Tests::Listed(STORAGE))],
-    &[tests("fleet", "", Tests::Listed(FLEET))],
-    &[
-        tests("workloads", "", Tests::Listed(WORKLOADS)),
-        tests("parsers, 10 s each", "", Tests::Parsers { seconds: 10 }),
-    ],
-    &[DOC_TESTS, AGENT, tests("interfaces", "", Tests::Listed(INTERFACES))],
-    &[tests("services", "", Tests::Listed(SERVICES))],
-    &[tests("engines", "", Tests::Listed(ENGINES))],
-    &[tests("QEMU 10", "", Tests::Listed(ON_QEMU_10))],
-    &[tests("recovery", "", Tests::Listed(RECOVERY))],
+pub struct Share {
+    pub name: &'static str,
+    /// The duration on two slow cores, with everything built and fetched.
+    pub minutes: u32,
+    pub parts: &'static [Part],
+    /// A change touches the share if a file's path contains one of these words. The files of the
+    /// share's own tests need no word.
+    pub covers: &'static str,
+    /// Like `covers`, but the share then runs even if it exceeds the budget.
+    pub required_by: &'static str,
+}
+
+pub static SHARES: [Share; 11] = [
+    Share {
+        name: "storage",
+        minutes: 20,
+        parts: &[tests("storage", "", Tests::Listed(STORAGE))],
+        covers: "volume datastore disk files nfs storage",
+        required_by: "",
+    },
+    Share {
+        name: "fleet",
+        minutes: 20,
+        parts: &[tests("fleet", "", Tests::Listed(FLEET))],
+        covers: "availability keeper witness migrat mobility network switch placement raft/ \
+                 tenant metrics/",
+        required_by: "",
+    },
+    Share {
+        name: "workloads",
+        minutes: 20,
+        parts: &[
+            tests("workloads", "", Tests::Listed(WORKLOADS)),
+            tests("parsers, 10 s each", "", Tests::Parsers { seconds: 10 }),
+        ],
+        covers: "api/docker/ translate/ guest/src/ node/images/ node/src/vm/ compose parsers",
+        required_by: "",
+    },
+    Share {
+        name: "interfaces",
+        minutes: 8,
+        parts: &[DOC_TESTS, AGENT, tests("interfaces", "", Tests::Listed(INTERFACES))],
+        covers: "guest/ wire/ client/ node/tests/ volumes/backups/ feature_level format",
+        required_by: "",
+    },
+    Share {
+        name: "services",
+        minutes: 5,
+        parts: &[tests("services", "", Tests::Listed(SERVICES))],
+        covers: "service secret",
+        required_by: "",
+    },
+    Share {
+        name: "engines",
+        minutes: 20,
+        parts: &[tests("engines", "", Tests::Listed(ENGINES))],
+        covers: "/build pod",
+        required_by: "",
+    },
+    Share {
+        name: "QEMU 10",
+        minutes: 13,
+        parts: &[tests("QEMU 10", "", Tests::Listed(ON_QEMU_10))],
+        covers: "qemu",
+        required_by: "",
+    },
+    Share {
+        name: "recovery",
+        minutes: 15,
+        parts: &[tests("recovery", "", Tests::Listed(RECOVERY))],
+        covers: "restore recover replaced_disk snapshot tests/releases/",
+        required_by: "",
+    },
+    Share {
+        name: "API",
+        minutes: 9,
+        parts: &[tests("API", "", Tests::Listed(API))],
+        covers: "api/v1/ model/src/view/ api/examples/serve schemathesis",
+        required_by: "tests/suites/openapi/",
+    },
+    Share {
+        name: "sweeps",
+        minutes: 4,
+        parts: &[SWEEPS],
+        covers: "scheduler/ simulate/ raft/ keeper",
+        required_by: "",
+    },
+    Share {
+        name: "package",
+        minutes: 4,
+        parts: &[PACKAGE],
+        covers: "cli/src/setup/",
+        required_by: "Cargo.toml Cargo.lock console/package xtask/src/package xtask/src/cargo.rs \
+                      cli/build.rs cli/debian/ cli/systemd/ guest/assets/ tests/package/",
+    },
 ];
 
 const STORAGE: &[&str] = &[
@@ -72,7 +155,10 @@ const WORKLOADS: &[&str] = &[
 pub const INTERFACES: &[&str] =
     &["berth-node::power_cut", "berth-node::real_guest", "rolling_upgrade::", seaweedfs::TEST];
 
-const SERVICES: &[&str] = &["placement_api::field_boundary", "services::"];
+const SERVICES: &[&str] = &["services::"];
+
+/// Schemathesis, and the clients that are generated from the OpenAPI document.
+pub const API: &[&str] = &["generated_clients::clients_pass", "placement_api::"];
 
 /// The tests that run a Docker Engine in a guest.
 const ENGINES: &[&str] = &["builds::", "compose_data::project_in_a_pod"];
@@ -86,7 +172,7 @@ pub const ON_QEMU_10: &[&str] =
 
 /// The tests of all shards, in the entry format of [`Tests::Listed`].
 pub fn listed() -> Vec<&'static str> {
-    [STORAGE, FLEET, WORKLOADS, INTERFACES, SERVICES, ENGINES, RECOVERY].concat()
+    [STORAGE, FLEET, WORKLOADS, INTERFACES, SERVICES, ENGINES, RECOVERY, API].concat()
 }
 
 /// Picks a test shard from the commit hash of `HEAD`, and returns its number, counted from 1.
@@ -106,9 +192,9 @@ mod tests {
 
     #[test]
     fn every_test_shard_is_selected_by_some_commit_hash() {
-        let shares =
-            ["0000f", "0001f", "0002f", "0003f", "0004f", "0005f", "0006f", "fffff"].map(of_commit);
-        assert_eq!(shares, [1, 2, 3, 4, 5, 6, 7, 8].map(Some));
+        for number in 1..=SHARES.len() {
+            assert_eq!(of_commit(&format!("{:04x}f", number - 1 + SHARES.len())), Some(number));
+        }
         assert_eq!(of_commit("HEAD"), None);
     }
 }
