@@ -186,7 +186,9 @@ impl Fleet {
             return;
         }
         self.forget_known_files(at);
-        let unclaimed = self.volumes().filter(|it| self.is_unclaimed(it.id));
+        // No report shows which container has written to pushed files.
+        let unclaimed =
+            self.volumes().filter(|it| self.is_unclaimed(it.id) || it.holds_pushed_files());
         let with_unclaimed: BTreeSet<EndpointId> = unclaimed.map(|it| it.endpoint()).collect();
         for service in self.services.clone().values() {
             if !self.is_confirmed(service) {
