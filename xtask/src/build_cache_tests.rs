@@ -33,8 +33,9 @@ fn edit_with_an_old_file_time_and_deleted_file_are_noticed() {
 }
 
 #[test]
-fn clone_in_another_folder_reuses_the_build() {
+fn clone_in_another_folder_reuses_the_build_of_a_restored_cache() {
     let script = "run; git clone -q . ../second; cd ../second
+        cp -a $BERTH_CACHE ../saved; rm -r $BERTH_CACHE; mv ../saved $BERTH_CACHE
         .ci/cached cargo build --message-format=json | grep -o 'fresh\":[a-z]*'; ls";
     assert_eq!(output(script), ["one", "fresh\":true", "Cargo.lock", "Cargo.toml", "src"]);
 }
@@ -59,4 +60,13 @@ fn command_runs_with_an_oversized_or_unusable_cache() {
     let script = "BERTH_BUILD_CACHE_MIB=1 run; test ! -e $BERTH_CACHE/build/tree
         BERTH_CACHE=/dev/null/cache run; ls -d target";
     assert_eq!(output(script), ["one", "one", "target"]);
+}
+
+#[test]
+fn copy_has_the_history_and_branches_of_the_checkout() {
+    let script = "git -c user.name=a -c user.email=a@example.org -c commit.gpgsign=false \
+            commit -qm b --allow-empty
+        git clone -q --depth 1 file://$PWD ../shallow; git clone -q . ../full
+        for clone in shallow full; do ../$clone/.ci/cached git rev-list --count origin/HEAD; done";
+    assert_eq!(output(script), ["1", "2"]);
 }
