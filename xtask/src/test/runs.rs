@@ -25,8 +25,17 @@ const LIGHT_MODULES: [&str; 3] = ["tidy::", "manual::", "released_names::"];
 /// Tests of the node that need fixtures.
 const NODE_TESTS: [&str; 3] = ["berth-node::power_cut", "berth-node::real_guest", seaweedfs::TEST];
 const SWEEPS: &str = "test(/::(simulated_cells_pass_every_|swarm_seeds_pass_)/)";
-/// Unit tests that need root or a program of [`crate::tools::to_test_without_guests`].
-const HOST_TESTS: &[&str] = &["none()"];
+/// Modules with unit tests that need root or a program of [`crate::tools::to_test_without_guests`].
+const HOST_TESTS: &[&str] = &[
+    "(package(berth-guest) & test(/^operation::files::/))",
+    "(package(berth-node) & test(/^(connectivity|facts::addresses|keeper(::process)?)::tests::/))",
+    "(package(berth-node) & test(/^streams::tests::volume_jobs::/))",
+    "(package(berth-node-base) & test(/^qcow2::/))",
+    "(package(berth-node-hypervisor) & test(/^qemu::/))",
+    "(package(/^berth-node-(images|squashfs)$/) & test(/^(layer_|transfer_)?tests::/))",
+    "(package(berth-node-switch) & test(/^(gateway::host_addresses|kernel|migration)::/))",
+    "(package(berth-tests) & test(/^released_names::/))",
+];
 /// The environment variable that passes [`Runner::binaries`] to the test that lists all tests.
 const BINARIES_VARIABLE: &str = "BERTH_TEST_BINARIES";
 /// Maximum number of test cells that run concurrently. Each cell has a dozen processes, plus its

@@ -1,7 +1,7 @@
 //! Divides the tests that `--full` adds to the ordinary run into shares (shards), so that a CI
 //! run can take as many as it has time for.
 //!
-//! A test that is in no share belongs to the ordinary run. Keep each share within 20 minutes on two
+//! A test that is in no share belongs to the ordinary run. Keep each share within 25 minutes on two
 //! cores.
 
 use anyhow::{Context, Result};
@@ -14,7 +14,7 @@ use crate::seaweedfs;
 
 pub struct Share {
     pub name: &'static str,
-    /// The duration on two slow cores, with everything built and fetched.
+    /// The estimated duration on two slow cores, with everything built and fetched.
     pub minutes: u32,
     pub parts: &'static [Part],
     /// A change touches the share if a file's path contains one of these words. The files of the
@@ -27,7 +27,7 @@ pub struct Share {
 pub static SHARES: [Share; 11] = [
     Share {
         name: "storage",
-        minutes: 20,
+        minutes: 25,
         parts: &[tests("storage", "", Tests::Listed(STORAGE))],
         covers: "volume datastore disk files nfs storage",
         required_by: "",
@@ -52,7 +52,7 @@ pub static SHARES: [Share; 11] = [
     },
     Share {
         name: "interfaces",
-        minutes: 8,
+        minutes: 12,
         parts: &[DOC_TESTS, AGENT, tests("interfaces", "", Tests::Listed(INTERFACES))],
         covers: "guest/ wire/ client/ node/tests/ volumes/backups/ feature_level format",
         required_by: "",
@@ -101,7 +101,7 @@ pub static SHARES: [Share; 11] = [
     },
     Share {
         name: "package",
-        minutes: 4,
+        minutes: 9,
         parts: &[PACKAGE],
         covers: "cli/src/setup/",
         required_by: "Cargo.toml Cargo.lock console/package xtask/src/package xtask/src/cargo.rs \
