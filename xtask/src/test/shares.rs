@@ -52,7 +52,7 @@ pub static SHARES: [Share; 11] = [
     },
     Share {
         name: "interfaces",
-        minutes: 12,
+        minutes: 16,
         parts: &[DOC_TESTS, AGENT, tests("interfaces", "", Tests::Listed(INTERFACES))],
         covers: "guest/ wire/ client/ node/tests/ volumes/backups/ feature_level format",
         required_by: "",
