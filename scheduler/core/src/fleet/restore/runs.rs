@@ -186,18 +186,19 @@ impl Fleet {
             return;
         }
         self.forget_known_files(at);
-        // No report shows which container has written to pushed files.
-        let unclaimed =
-            self.volumes().filter(|it| self.is_unclaimed(it.id) || it.holds_pushed_files());
-        let with_unclaimed: BTreeSet<EndpointId> = unclaimed.map(|it| it.endpoint()).collect();
+        let unexplained = self.volumes().filter(|it| self.is_unclaimed(it.id) || hides_writers(it));
+        let endpoints: BTreeSet<EndpointId> = unexplained.map(|it| it.endpoint()).collect();
         for service in self.services.clone().values() {
             if !self.is_confirmed(service) {
                 self.put_hold(at, Record::Service(service.id), Hold::Tasks);
-            } else if service.spec.replicas == 0 && !with_unclaimed.contains(&service.meta.endpoint)
-            {
+            } else if service.spec.replicas == 0 && !endpoints.contains(&service.meta.endpoint) {
                 // Hosts have reported the writers that the scan did not know.
                 self.end_hold(at, Record::Service(service.id));
             }
+        }
+        let served = self.volumes().filter(|it| hides_writers(it));
+        for endpoint in served.map(|it| it.endpoint()).collect::<BTreeSet<_>>() {
+            self.hold_idle_services(at, endpoint);
         }
         let preempts = self.clusters().any(|cluster| cluster.policy.preemption);
         for vm in self.containers.clone().values().filter(|vm| vm.extension.unconfirmed()) {
@@ -256,6 +257,12 @@ impl Fleet {
             self.end_hold(at, record);
         }
     }
+}
+
+/// Whether containers write the volume through a file server. Its epoch then shows neither their
+/// writes nor their identity.
+pub(super) fn hides_writers(volume: &berth_model::Volume) -> bool {
+    volume.is_shared() || volume.holds_pushed_files()
 }
 
 /// Whether a host runs the container VM, or a datastore has its disk.

@@ -262,8 +262,7 @@ impl Fleet {
             return;
         }
         self.note_newer_placement(at);
-        // Containers share pushed files, so a known user does not explain the write.
-        if self.is_unclaimed(id) || found.holds_pushed_files() {
+        if self.is_unclaimed(id) || super::runs::hides_writers(&found) {
             self.hold_idle_services(at, found.endpoint());
         }
         // Another run has written the volume, so that of the backup has ended.

@@ -214,12 +214,17 @@ fn service_that_changed_after_the_backup_is_held_until_its_spec_matches_its_task
 
 #[test]
 fn restored_service_without_running_tasks_starts_none_after_an_unrelated_update() {
-    for (replicas, name) in [(0, "data"), (0, "berth-files"), (2, "data")] {
+    for (replicas, name) in [(0, "data"), (0, "berth-files"), (0, "shared"), (2, "data")] {
         let mut driver = Driver::new(2).deploy(web(replicas));
         driver.apply(set_store("default", Some(any_datastore()))).unwrap();
-        driver.cell.create_volume(new_volume(1, 100)).unwrap();
+        let mut volume = new_volume(1, 100);
+        if name == "shared" {
+            volume.options.insert("shared".to_owned(), "true".to_owned());
+        }
+        driver.cell.create_volume(volume).unwrap();
         let mut written = driver.cell.fleet.volume(volume_id(1)).unwrap().clone();
-        written.epoch.0 += 1;
+        // A file server keeps its epoch while clients come and go.
+        written.epoch.0 += u64::from(name != "shared");
         if name == "berth-files" {
             (written.id, written.name) = (volume_id(2), name.to_owned());
             written.meta.created_at.0 = u64::MAX / 2;
