@@ -19,7 +19,7 @@ pub const GROUPS: &[(&str, &[&str])] = &[
         "Placement",
         &["explain", "capacity", "what-if", "rule", "policy", "place", "extend", "release"],
     ),
-    ("Hosts and clusters", &["host", "maintenance", "cluster", "balance", "ha"]),
+    ("Hosts and clusters", &["host", "maintenance", "cluster", "balance", "ha", "risk"]),
     ("Replicas and secrets", &["service", "secret"]),
     ("Declarative settings", &["apply", "export"]),
     ("Storage and networks", &["datastore", "volume", "volume-store", "replaced-disk", "network"]),

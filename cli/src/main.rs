@@ -114,6 +114,11 @@ enum Verb {
     Backup(verbs::cell::backup::BackupArguments),
     Restore(verbs::cell::restore::RestoreArguments),
     Recover(verbs::cell::restore::RecoverArguments),
+    /// Accept or reopen a risk that `berth get risks` lists.
+    Risk {
+        #[command(subcommand)]
+        verb: verbs::inspect::risks::Verb,
+    },
     /// Decide about objects that a restored cell leaves alone.
     Hold {
         #[command(subcommand)]
@@ -401,6 +406,7 @@ fn run(arguments: Arguments) -> Result<()> {
             start_logging("warn")?;
             verbs::cell::restore::recover(arguments)
         }
+        Verb::Risk { verb: risk } => verb(start_logging("warn"), verbs::inspect::risks::run(risk)),
         Verb::Hold { verb: hold } => verb(start_logging("warn"), verbs::cell::hold::run(hold)),
         Verb::ReplacedDisk { verb: disk } => {
             verb(start_logging("warn"), verbs::volume::replaced::run(disk))

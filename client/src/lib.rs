@@ -33,6 +33,7 @@ mod monitoring;
 mod networks;
 mod options;
 mod placing;
+mod protection;
 mod recovery;
 mod replicas;
 mod response;

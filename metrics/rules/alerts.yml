@@ -56,13 +56,19 @@ groups:
           runbook: docs/runbook.md#berthbrakeengaged
       - alert: BerthFailoverCapacityGone
         expr: |-
-          min by (cell, cluster) (berth_cluster_memory_failover_headroom_bytes) < 0
-          or min by (cell, cluster) (berth_cluster_cpu_failover_headroom_cores) < 0
+          max by (cell, cluster) (berth_risk_objects{cause="capacity", loss="host"} or berth_risk_objects{cause="reserve-used"})
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "The load of cluster {{ $labels.cluster }} would not fit after a host failure."
           runbook: docs/runbook.md#berthfailovercapacitygone
+      - alert: BerthRiskOpen
+        expr: max by (cell, risk) (berth_risk_objects{cause!="reserve-used"} unless berth_risk_objects{cause="capacity", loss="host"})
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "The risk {{ $labels.risk }} is neither removed nor accepted."
+          runbook: docs/runbook.md#berthriskopen
       - alert: BerthDatastoreFilling
         expr: |-
           datastore:berth_space_used:ratio > 0.9

@@ -106,11 +106,18 @@ tests:
   - name: BerthFailoverCapacityGone
     interval: 1m
     input_series:
-      - {series: 'berth_cluster_memory_failover_headroom_bytes{cell="c",cluster="east"}', values: '5x4 -1x25'}
-      - {series: 'berth_cluster_cpu_failover_headroom_cores{cell="c",cluster="east"}', values: '1x30'}
-      - {series: 'berth_cluster_memory_failover_headroom_bytes{cell="c",cluster="west"}', values: '0x30'}
-      - {series: 'berth_cluster_cpu_failover_headroom_cores{cell="c",cluster="north"}', values: '1x4 -0.5x25'}
+      - {series: 'berth_risk_objects{cell="c",cluster="east",cause="capacity",loss="host",risk="capacity/east/host"}', values: '_x4 2x70'}
+      - {series: 'berth_risk_objects{cell="c",cluster="west",cause="pinned",loss="host",risk="pinned/west/host"}', values: '1x74'}
+      - {series: 'berth_risk_objects{cell="c",cluster="north",cause="reserve-used",risk="reserve-used/north"}', values: '_x4 1x70'}
     alert_rule_test:
+      - {eval_time: 50m, alertname: BerthRiskOpen}
+      - eval_time: 70m
+        alertname: BerthRiskOpen
+        exp_alerts:
+          - exp_labels: {cell: 'c', risk: 'pinned/west/host', severity: 'warning'}
+            exp_annotations:
+              summary: The risk pinned/west/host is neither removed nor accepted.
+              runbook: docs/runbook.md#berthriskopen
       - {eval_time: 4m, alertname: BerthFailoverCapacityGone}
       - eval_time: 20m
         alertname: BerthFailoverCapacityGone

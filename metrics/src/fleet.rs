@@ -52,6 +52,7 @@ pub struct FleetMetrics {
     pub endpoint_unplaced: Gauges,
     pub endpoint_down: Gauges,
     pub endpoint_violated_rules: Gauges,
+    pub risks: Gauges,
     pub service_desired: Gauges,
     pub service_ready: Gauges,
     pub service_minimum: Gauges,
@@ -242,6 +243,11 @@ impl FleetMetrics {
                 &["endpoint"],
                 "Required rules of the endpoint that are violated. Rules of the whole cell have \
                  the endpoint `system`.",
+            )?,
+            risks: gauges(
+                "berth_risk_objects",
+                &["risk", "cause", "loss", "cluster"],
+                "Objects that an open risk affects, from the assessment before this scrape.",
             )?,
             service_desired: gauges(
                 "berth_service_desired_replicas",

@@ -9,13 +9,14 @@ use crate::feature_level::FeatureLevel;
 use crate::ids::{
     ClusterId, ContainerId, DatastoreId, EndpointId, HostId, NetworkId, RuleId, ServiceId, VolumeId,
 };
+use crate::protection::Admitted;
 use crate::recovery::Hold;
 use crate::replaced_disk::DeltaHistory;
 use crate::rolling::RollingMaintenance;
 use crate::service::Task;
 use crate::units::{Bytes, MilliCpus, Timestamp};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// The key of a record that can have an [`Extension`]. The order of the variants is the stored
@@ -113,6 +114,11 @@ settings! {
     KeptDeltas(Arc<BTreeSet<ContainerId>>): SAFEGUARDS for [Record::Host(_)];
     /// The last start or job that needed the volume's disk did not find it.
     DiskNotFound: SAFEGUARDS for [Record::Volume(_)];
+    Admitted(Arc<Admitted>): SAFEGUARDS for [Record::ContainerVm(_)];
+    /// The slots whose admitted task has ended, until its successor has a host.
+    AdmittedSlots(Arc<BTreeMap<u32, Admitted>>): SAFEGUARDS for [Record::Service(_)];
+    /// The IDs of the risks that an operator has accepted.
+    AcceptedRisks(Arc<BTreeSet<String>>): SAFEGUARDS for [Record::Cell];
 }
 
 impl Setting {
@@ -225,6 +231,18 @@ impl Extension {
 
     pub fn delta_history(&self) -> Option<&DeltaHistory> {
         value!(self, DeltaHistory).map(AsRef::as_ref)
+    }
+
+    pub fn admitted(&self) -> Option<&Admitted> {
+        value!(self, Admitted).map(AsRef::as_ref)
+    }
+
+    pub fn admitted_slots(&self) -> Option<&BTreeMap<u32, Admitted>> {
+        value!(self, AdmittedSlots).map(AsRef::as_ref)
+    }
+
+    pub fn accepted_risks(&self) -> Option<&BTreeSet<String>> {
+        value!(self, AcceptedRisks).map(AsRef::as_ref)
     }
 
     pub fn task(&self) -> Option<&Task> {

@@ -37,6 +37,7 @@ pub mod network;
 pub mod notation;
 pub mod placement;
 pub mod pod;
+pub mod protection;
 pub mod recovery;
 pub mod rejection;
 pub mod replaced_disk;

@@ -89,6 +89,8 @@ pub enum Bug {
     TaskNotReplaced,
     /// A restored cell does not compare its services with the tasks that its hosts report.
     BackupTrusted,
+    /// A container VM that no host would have room for is reported as protected.
+    RiskIgnoresCapacity,
 }
 
 impl Bug {

@@ -3,6 +3,7 @@
 
 mod host_groups;
 mod mobility;
+mod risks;
 mod status;
 
 use berth_client::view::{AvailabilityPatch, ContainerVmView, DatastoreChange};

@@ -20,7 +20,7 @@ const LIMIT_DEFAULT: u64 = 100;
 const TEXT: ParameterType = ParameterType::Text { least: 1, most: 255, pattern: "^[!-~]+$" };
 const RESULTS: &[&str] = &["ok", "denied", "throttled", "failed", "interrupted"];
 /// Operations that use POST and change nothing.
-const QUERIES: [&str; 2] = ["/v1/what-if", "/v1/capacity"];
+const QUERIES: [&str; 3] = ["/v1/what-if", "/v1/previews", "/v1/capacity"];
 
 pub const OPERATIONS: &[Operation] = &[Operation {
     verb: HttpMethod::Get,

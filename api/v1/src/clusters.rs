@@ -229,7 +229,7 @@ async fn put(call: Call) -> Result<HttpResponse, Problem> {
             (objects::create_cluster(&mut plan, name, &body)?, None)
         }
     };
-    objects::configure_cluster(&mut plan, id, &body)?;
+    objects::configure_cluster(&mut plan, id, &body, true)?;
     plan.submit(&call.api, condition).await?;
     let after = newest(&call.api);
     let view = show::cluster(&after, after.cluster(id).ok_or_else(|| gone("cluster"))?);

@@ -95,11 +95,16 @@ async fn ready(call: Call) -> Result<HttpResponse, Problem> {
 
 async fn metrics(call: Call) -> Result<HttpResponse, Problem> {
     let fleet = call.api.scheduler.replica().settled.then(|| super::request::newest(&call.api));
-    let registry = call.api.registry.clone();
+    let api = call.api.clone();
     let export = move || {
-        let process_metrics = berth_metrics::exposition::text(&registry)?;
-        let fleet_metrics =
-            fleet.map(|fleet| super::monitoring::gauges::text(&fleet)).transpose()?;
+        let process_metrics = berth_metrics::exposition::text(&api.registry)?;
+        let gauges = |fleet| {
+            let mut risks =
+                api.assessor.previous(&fleet).map(|it| it.risks.clone()).unwrap_or_default();
+            risks.add_cell(&fleet, &super::replica_facts::ReplicaFacts::read(&api));
+            super::monitoring::gauges::text(&fleet, &risks)
+        };
+        let fleet_metrics = fleet.map(gauges).transpose()?;
         Ok::<_, berth_metrics::Error>(process_metrics + &fleet_metrics.unwrap_or_default())
     };
     let text = super::in_background(export)

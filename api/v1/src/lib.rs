@@ -54,10 +54,12 @@ mod parsers;
 mod placements;
 mod policies;
 mod replaced_disks;
+mod replica_facts;
 mod replicas;
 mod request;
 mod resolve;
 mod revocations;
+mod risks;
 mod rules;
 mod schema;
 mod secrets;
@@ -152,6 +154,7 @@ struct Api {
     /// Limits concurrent what-if queries, which can take seconds of CPU time.
     query_permits: Arc<Semaphore>,
     backups: Arc<Semaphore>,
+    assessor: Arc<risks::Assessor>,
     table: Arc<Table>,
     /// This process's TLS identity and trusted CA.
     tls: Tls,
@@ -238,6 +241,7 @@ pub async fn serve_with(
         streams,
         query_permits,
         backups,
+        assessor: Arc::default(),
         table,
         tls: tls.clone(),
         authority,

@@ -32,7 +32,7 @@ fn read<T: DeserializeOwned>(body: &[u8]) -> Result<(), String> {
 }
 
 /// The body deserializer of each operation, by operation id.
-const READERS: [(&str, Reader); 62] = [
+const READERS: [(&str, Reader); 64] = [
     ("askCapacity", read::<CapacityRequest>),
     ("createCluster", read::<ClusterRequest>),
     ("createContainerVm", read::<view::ContainerVmOptions>),
@@ -93,6 +93,8 @@ const READERS: [(&str, Reader); 62] = [
     ("createConfig", read::<view::SecretRequest>),
     ("drainCluster", read::<ClusterDrainRequest>),
     ("releaseHolds", read::<view::HoldRelease>),
+    ("acceptRisk", read::<view::RiskAcceptance>),
+    ("previewOperation", read::<view::PreviewRequest>),
     ("restoreReplacedDisks", read::<view::ReplacedDiskSelection>),
     ("deleteReplacedDisks", read::<view::ReplacedDiskSelection>),
 ];

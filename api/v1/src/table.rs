@@ -77,6 +77,7 @@ const OPERATIONS: &[&[Operation]] = &[
     tokens::OPERATIONS,
     revocations::OPERATIONS,
     holds::OPERATIONS,
+    crate::risks::OPERATIONS,
     replaced_disks::OPERATIONS,
     audit::OPERATIONS,
     join::OPERATIONS,

@@ -84,7 +84,7 @@ pub async fn run_query(call: &Call, query: WhatIfQuery) -> Result<Found, Problem
     .await
 }
 
-fn move_view(fleet: &Fleet, one: &Move) -> MoveView {
+pub fn move_view(fleet: &Fleet, one: &Move) -> MoveView {
     let default_demand = Demand::default();
     let (kind, id, name, demand) = match one.subject {
         MoveSubject::ContainerVm(id) => {

@@ -45,6 +45,9 @@ pub struct UpArguments {
     /// Cluster to create (repeatable). Hosts are assigned to clusters round-robin.
     #[arg(long = "cluster", default_value = "default", value_name = "NAME")]
     pub clusters: Vec<String>,
+    /// Number of racks, named r1, r2 and so on. Each cluster's hosts are assigned to them round-robin.
+    #[arg(long, default_value_t = 0, value_name = "N")]
+    pub racks: u16,
     /// How hosts are isolated from each other.
     #[arg(long, value_enum, default_value = "auto")]
     pub isolation: IsolationChoice,

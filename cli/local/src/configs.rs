@@ -31,6 +31,7 @@ use std::path::{Path, PathBuf};
 #[derive(Clone, Debug)]
 pub struct CellSettings {
     pub clusters: Vec<String>,
+    pub racks: usize,
     pub assets: PathBuf,
     pub hypervisor: HypervisorKind,
     pub accelerator: AcceleratorChoice,
@@ -162,11 +163,14 @@ fn node(
 ) -> Result<NodeConfig> {
     let host = host(cell, process)?;
     let files = certificates::files(state, cell, &process.config);
+    let position =
+        cell.hosts.iter().filter(|it| it.cluster == host.cluster).position(|it| it.id == host.id);
+    let rack = position.and_then(|it| it.checked_rem(settings.racks));
     Ok(NodeConfig {
         host_id: host.id,
         host_name: host.name.clone(),
         cluster: host.cluster.clone(),
-        domain: Vec::new(),
+        domain: Vec::from_iter(rack.map(|it| format!("rack=r{}", it + 1))),
         networks: settings.uplinks.iter().map(|uplink| uplink.name.clone()).collect(),
         labels: BTreeMap::new(),
         resources: BTreeMap::new(),

@@ -301,6 +301,7 @@ async fn start(
     let share = machine::share(arguments.hosts, arguments.host_cpus, arguments.host_memory_mib)?;
     let settings = configs::CellSettings {
         clusters: arguments.clusters(),
+        racks: arguments.racks.into(),
         assets: run.assets.clone(),
         hypervisor: arguments.hypervisor.into(),
         accelerator: arguments.accelerator.into(),

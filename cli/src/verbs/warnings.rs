@@ -29,6 +29,21 @@ fn print_found(warnings: Result<Vec<String>, ClientError>) {
     }
 }
 
+/// Checks the input of `berth apply`.
+pub async fn of_settings(client: &Client, settings: &serde_json::Value) {
+    let list = |name: &str| settings[name].as_array().into_iter().flatten();
+    let kinds: BTreeSet<String> = list("rules").map(|it| it["rule"].to_string()).collect();
+    for rule in kinds.iter().filter_map(|it| serde_json::from_str(it).ok()) {
+        of_rule(client, &rule).await;
+    }
+    let armed = list("clusters").filter(|it| it["availability"]["armed"] == true);
+    for name in armed.filter_map(|it| it["name"].as_str()) {
+        if client.availability(name).await.is_ok_and(|it| !it.policy.armed) {
+            print([format!("cluster {name} stays disarmed until `berth ha arm {name}`")]);
+        }
+    }
+}
+
 pub async fn of_rule(client: &Client, rule: &RuleKindView) {
     print_found(check_rule(client, rule).await);
 }

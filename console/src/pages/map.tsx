@@ -44,6 +44,7 @@ function Tile({ host }: { host: Api["MapHostView"] }): JSX.Element {
   return (
     <section class={`tile ${tone(host.condition)}`} aria-label={`Host ${host.name}`}>
       <header><h3><Link kind="hosts" name={host.name} /></h3><Badge state={host.condition} /></header>
+      {host.domain.length > 0 && <span class="muted">{host.domain.join(", ")}</span>}
       <Meter label="CPU" used={allocated.cpu_millis / 1000} limit={allocatable.cpu_millis / 1000} unit={count} />
       <Meter label="Memory" used={allocated.memory_bytes} limit={allocatable.memory_bytes} unit={bytes} />
       <div class="chips">

@@ -1,4 +1,4 @@
-// The overview page: health, capacity by cluster, and problems that need attention.
+// The overview page: health, capacity by cluster, problems that need attention, and risks.
 import type { ComponentChildren, JSX } from "preact";
 import { useContext } from "preact/hooks";
 import { type Api, v1 } from "../api";
@@ -11,6 +11,8 @@ import { Events } from "../ui/events";
 import { Quotas } from "./endpoint";
 
 const CLUSTERS_MAX = 12;
+const RISKS_MAX = 10;
+const AFFECTED_MAX = 3;
 
 export function Overview(): JSX.Element {
   const endpoint = useContext(Caller)?.endpoint;
@@ -36,6 +38,7 @@ export function Overview(): JSX.Element {
               <Attention view={view} />
               <Events />
             </div>
+            <Risks />
           </>
         )}
       </Loaded>
@@ -98,7 +101,7 @@ function Attention({ view }: { view: Api["OverviewView"] }): JSX.Element {
     <li>
       <Badge state={item.critical ? "critical" : "warning"} />
       <span>
-        {item.kind !== "cell" && <><span class="muted">{item.kind.replace("-vm", " VM")} </span><Link kind={`${item.kind}s`} name={item.kind === "rule" || item.kind === "hold" ? null : item.name}>{item.name}</Link><br /></>}
+        {item.kind !== "cell" && <><span class="muted">{item.kind.replace("-vm", " VM")} </span><Link kind={`${item.kind}s`} name={["rule", "hold", "placement"].includes(item.kind) ? null : item.name}>{item.name}</Link><br /></>}
         {sentence(item.summary).replaceAll("`", "")}
       </span>
     </li>
@@ -107,6 +110,29 @@ function Attention({ view }: { view: Api["OverviewView"] }): JSX.Element {
     <Card title="Needs attention">
       {view.attention.length ? <ul class="rows">{view.attention.map(row)}</ul> : <Empty>Nothing needs attention.</Empty>}
       {view.attention_omitted > 0 && <Empty>And {count(view.attention_omitted)} more.</Empty>}
+    </Card>
+  );
+}
+
+function Risks(): JSX.Element {
+  const { data, error } = useData<Api["RisksView"]>("/v1/risks");
+  const all = error ? undefined : data?.items;
+  const row = (risk: Api["RiskView"]) => (
+    <li key={risk.id}>
+      <span class={risk.accepted ? "badge" : "badge warn"}>{risk.accepted ? "accepted" : "open"}</span>
+      <span>
+        <span class="muted">{risk.id} </span>
+        {risk.affected.slice(0, AFFECTED_MAX).join(", ")}
+        {risk.count > AFFECTED_MAX && ` and ${count(risk.count - AFFECTED_MAX)} more`}<br />
+        {sentence(risk.summary)}<br />
+        <span class="muted">{sentence(risk.remedy).replaceAll("`", "")}</span>
+      </span>
+    </li>
+  );
+  return (
+    <Card title="Risks">
+      {all?.length ? <ul class="rows">{all.slice(0, RISKS_MAX).map(row)}</ul> : <Empty>{all ? "No risks." : "The risks are not known yet."}</Empty>}
+      {all && all.length > RISKS_MAX && <Empty>And {count(all.length - RISKS_MAX)} more.</Empty>}
     </Card>
   );
 }

@@ -107,6 +107,7 @@ impl CommandBody {
             CommandBody::ReportDiskCopy(_) => "report_disk_copy",
             CommandBody::Service(_) => "service",
             CommandBody::Recovery(_) => "recovery",
+            CommandBody::Protection(_) => "protection",
             CommandBody::Secret(_) => "secret",
         }
     }
@@ -210,6 +211,7 @@ impl CommandBody {
             | CommandBody::UnpinContainer { .. }
             | CommandBody::DrainHosts { .. }
             | CommandBody::Recovery(_)
+            | CommandBody::Protection(_)
             | CommandBody::ReleaseBrake { .. } => false,
         }
     }
@@ -219,6 +221,7 @@ impl CommandBody {
     /// no feature level, because the cell has none yet.
     pub fn level(&self) -> FeatureLevel {
         if let CommandBody::Recovery(_)
+        | CommandBody::Protection(_)
         | CommandBody::ChangeSettings {
             record: Record::Cell | Record::Host(_) | Record::Datastore(_) | Record::Volume(_),
             ..

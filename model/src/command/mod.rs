@@ -555,6 +555,7 @@ pub enum CommandBody {
     Service(Box<crate::service::ServiceCommand>),
     Secret(Box<crate::secret::SecretCommand>),
     Recovery(Box<crate::recovery::RecoveryCommand>),
+    Protection(Box<crate::protection::ProtectionCommand>),
 }
 
 impl CommandBody {

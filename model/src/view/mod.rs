@@ -38,6 +38,7 @@ mod placement;
 mod pod;
 mod policy;
 mod problem;
+mod protection;
 mod recovery;
 mod replicas;
 mod revocation;
@@ -120,6 +121,10 @@ pub use policy::{
     AdmissionView, ClusterPolicyView, PolicyOptions, PolicyRequest, PolicyView, PortHosts,
 };
 pub use problem::ProblemView;
+pub use protection::{
+    LossOutcomeView, PreviewRequest, PreviewView, ProtectionView, RiskAcceptance, RiskView,
+    RisksView, VolumeProtectionView,
+};
 pub use recovery::{
     HoldRelease, HoldView, HoldsView, ReplacedDiskSelection, ReplacedDiskView, ReplacedDisksView,
 };

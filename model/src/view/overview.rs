@@ -69,9 +69,11 @@ pub struct AttentionView {
     /// Whether the problem is critical: container VMs are down or the cell cannot work. Other
     /// problems are warnings.
     pub critical: bool,
-    /// `cell`, `cluster`, `host`, `datastore`, `endpoint`, `rule`, `container-vm`, `volume` or `hold`.
+    /// `cell`, `cluster`, `host`, `datastore`, `endpoint`, `rule`, `container-vm`, `service`, `placement`, `volume`
+    /// or `hold`.
     pub kind: String,
-    /// The name of the object, `endpoint/name` for a container VM, volume or rule, or the ID of a hold.
+    /// The name of the object, `endpoint/name` for a container VM, service, volume or rule, or the ID of a
+    /// hold or placement.
     pub name: String,
     pub summary: String,
 }

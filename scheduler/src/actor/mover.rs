@@ -128,6 +128,13 @@ impl MoverLoop {
         join_all(term.mover.plan_rolling(&fleet, now).into_iter().map(|step| self.roll(step)))
             .await;
         let fleet = Arc::clone(&self.published.fleet.borrow());
+        for command in term.mover.plan_reservations(&fleet, now) {
+            match self.proposer.propose(Principal::Scheduler(self.id), command).await {
+                Ok(AppliedProposal { index, .. }) => self.await_published(index).await,
+                Err(error) => tracing::warn!(%error, "cannot move a reservation; replanning"),
+            }
+        }
+        let fleet = Arc::clone(&self.published.fleet.borrow());
         for command in term.mover.plan_storage(&fleet, &term.usage, now) {
             self.move_disk(command).await;
         }

@@ -190,6 +190,10 @@ impl Scenario {
         let tasks = self.stack.await_replicas(3);
         self.berth(&format!("host undrain {host}"));
         assert!(tasks.values().all(|it| *it != host), "{host} is not empty: {tasks:?}");
+        wait::until(TIMEOUT, "a replica returns to the host", || {
+            let tasks = self.stack.await_replicas(3);
+            tasks.values().any(|it| *it == host).then_some(()).ok_or(format!("{tasks:?}"))
+        });
         self.clients.await_replicas(3, "version 2,");
     }
 

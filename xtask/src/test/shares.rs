@@ -34,7 +34,7 @@ pub static SHARES: [Share; 11] = [
     },
     Share {
         name: "fleet",
-        minutes: 20,
+        minutes: 18,
         parts: &[tests("fleet", "", Tests::Listed(FLEET))],
         covers: "availability keeper witness migrat mobility network switch placement raft/ \
                  tenant metrics/",
@@ -66,7 +66,7 @@ pub static SHARES: [Share; 11] = [
     },
     Share {
         name: "engines",
-        minutes: 20,
+        minutes: 13,
         parts: &[tests("engines", "", Tests::Listed(ENGINES))],
         covers: "/build pod",
         required_by: "",

@@ -134,7 +134,7 @@ fn next_attempt(
 }
 
 /// Counts the volumes whose scheduled job is late by more than the schedule's interval.
-fn overdue(fleet: &Fleet, now: Timestamp) -> usize {
+pub fn overdue(fleet: &Fleet, now: Timestamp) -> usize {
     let late = scheduled(fleet).filter(|(volume, name, schedule)| {
         let late_ms = now.0.saturating_sub(due_since(volume, name, schedule).0);
         late_ms > every_ms(schedule)

@@ -49,7 +49,8 @@ pub fn host_on<'a>(
 }
 
 /// Returns the datastore for an endpoint's new images: the configured image store, or else the
-/// datastore that the most connected hosts reach and do not report as slow.
+/// datastore that the most connected hosts reach and do not report as slow. A datastore in maintenance
+/// is the last choice.
 pub fn image_store(view: &View) -> Result<DatastoreId, OperationError> {
     let fleet: &Fleet = &view.fleet;
     let store = fleet.endpoint(view.endpoint).and_then(|endpoint| endpoint.image_store);
@@ -64,8 +65,14 @@ pub fn image_store(view: &View) -> Result<DatastoreId, OperationError> {
             .filter(|host| is_in_service(host) && fleet.makes_disks(host, id))
             .count()
     };
-    let most = || fleet.datastores().max_by_key(|d| (reach(d.id), std::cmp::Reverse(d.id)));
-    store.or_else(|| most().map(|datastore| datastore.id)).ok_or_else(|| {
+    let is_closed = |id| fleet.datastore(id).is_some_and(|it| it.maintenance);
+    let rank = |id: &DatastoreId| {
+        let hosts = reach(*id);
+        let is_open = hosts > 0 && !is_closed(*id);
+        (is_open, store == Some(*id), hosts, std::cmp::Reverse(*id))
+    };
+    let best = || fleet.datastores().map(|it| it.id).max_by_key(rank);
+    store.filter(|id| !is_closed(*id)).or_else(best).ok_or_else(|| {
         OperationError::unavailable(
             "no host has connected a datastore yet, so images cannot be \
              stored",

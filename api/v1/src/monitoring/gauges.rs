@@ -1,6 +1,7 @@
 //! Computes the leader's metrics of clusters, datastores, hosts, endpoints and services from one
 //! fleet.
 
+use crate::risks::Risks;
 use crate::show;
 use berth_metrics::fleet::{FleetMetrics, Gauges};
 use berth_metrics::{Error, Registry, exposition};
@@ -11,7 +12,7 @@ use berth_scheduler::Fleet;
 use berth_scheduler_core::headroom::{self, Headroom};
 use berth_scheduler_core::services::status;
 
-pub fn text(fleet: &Fleet) -> Result<String, Error> {
+pub fn text(fleet: &Fleet, risks: &Risks) -> Result<String, Error> {
     let registry = Registry::new();
     let metrics = FleetMetrics::register(&registry)?;
     clusters(fleet, &metrics);
@@ -20,6 +21,7 @@ pub fn text(fleet: &Fleet) -> Result<String, Error> {
     endpoints(fleet, &metrics);
     services(fleet, &metrics);
     problems(fleet, &metrics);
+    risks.export(fleet, &metrics.risks);
     exposition::text(&registry)
 }
 

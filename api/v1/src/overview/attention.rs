@@ -1,12 +1,15 @@
 //! Finds the problems that the overview lists as needing an operator's or tenant's attention.
 
+use super::progress;
+use crate::replica_facts::ReplicaFacts;
 use crate::show;
+use berth_api_operations::{clock, controllers::volume_schedules};
 use berth_model::Record;
 use berth_model::availability::{Finding, Incident};
 use berth_model::missing_disk;
 use berth_model::recovery::Hold;
 use berth_model::view::HoldView;
-use berth_model::view::{AttentionView, ClusterSummaryView, ReplicasView, RollingState};
+use berth_model::view::{AttentionView, ReplicasView};
 use berth_model::{Cluster, ContainerVm, EndpointId, Rule, VmState};
 use berth_scheduler::Fleet;
 use berth_scheduler_core::fleet::Downtime;
@@ -22,7 +25,7 @@ const QUOTA_WARNING_RATIO: f64 = 0.9;
 pub fn of_cell(
     fleet: &Fleet,
     replicas: Option<&ReplicasView>,
-    clusters: &[ClusterSummaryView],
+    own: &ReplicaFacts,
 ) -> (Vec<AttentionView>, u64) {
     let datastore_errors = fleet.datastore_problems();
     let datastores = fleet.datastores().filter_map(|datastore| {
@@ -30,9 +33,10 @@ pub fn of_cell(
         Some(item(fleet.locks_of(datastore).are_broken(), "datastore", &datastore.name, alarm))
     });
     limited([
-        cell(fleet, replicas),
-        clusters.iter().filter_map(|summary| cluster(fleet, summary)).collect(),
-        stopped_maintenance(fleet),
+        cell(fleet, replicas, own),
+        fleet.clusters().filter_map(|it| cluster(fleet, it)).collect(),
+        progress::maintenance(fleet),
+        progress::blocked_drains(fleet, ITEMS_PER_KIND_MAX),
         hosts(fleet),
         awaited_hosts(fleet),
         datastores.collect(),
@@ -40,7 +44,9 @@ pub fn of_cell(
         holds(fleet, EndpointId::SYSTEM),
         orphans(fleet),
         missing_disks(fleet, EndpointId::SYSTEM),
+        progress::services(fleet, EndpointId::SYSTEM),
         down_vms(fleet, EndpointId::SYSTEM),
+        progress::reservations(fleet, EndpointId::SYSTEM),
         violated_rules(fleet, EndpointId::SYSTEM),
         fleet.endpoints().filter_map(|endpoint| quota(fleet, endpoint.id)).collect(),
     ])
@@ -50,7 +56,9 @@ pub fn of_tenant(fleet: &Fleet, tenant: EndpointId) -> (Vec<AttentionView>, u64)
     limited([
         holds(fleet, tenant),
         missing_disks(fleet, tenant),
+        progress::services(fleet, tenant),
         down_vms(fleet, tenant),
+        progress::reservations(fleet, tenant),
         violated_rules(fleet, tenant),
         quota(fleet, tenant).into_iter().collect(),
     ])
@@ -67,7 +75,12 @@ fn limited<const N: usize>(kinds: [Vec<AttentionView>; N]) -> (Vec<AttentionView
     (listed, omitted)
 }
 
-fn item(critical: bool, kind: &str, name: &str, summary: impl Into<String>) -> AttentionView {
+pub(super) fn item(
+    critical: bool,
+    kind: &str,
+    name: &str,
+    summary: impl Into<String>,
+) -> AttentionView {
     AttentionView {
         critical,
         kind: kind.to_owned(),
@@ -76,7 +89,7 @@ fn item(critical: bool, kind: &str, name: &str, summary: impl Into<String>) -> A
     }
 }
 
-fn cell(fleet: &Fleet, replicas: Option<&ReplicasView>) -> Vec<AttentionView> {
+fn cell(fleet: &Fleet, replicas: Option<&ReplicasView>, own: &ReplicaFacts) -> Vec<AttentionView> {
     let (name, mut found) = (show::cell_name(fleet), Vec::new());
     let mut report = |critical, summary: String| found.push(item(critical, "cell", &name, summary));
     match replicas.filter(|group| group.leader.is_some()) {
@@ -91,6 +104,10 @@ fn cell(fleet: &Fleet, replicas: Option<&ReplicasView>) -> Vec<AttentionView> {
             }
         }
     }
+    own.problems(fleet).into_iter().for_each(|(critical, summary)| report(critical, summary));
+    if let late @ 1.. = volume_schedules::overdue(fleet, clock::now()) {
+        report(false, format!("volumes with a late scheduled snapshot or backup: {late}"));
+    }
     if let Some(call) = fleet.roll_call() {
         report(
             true,
@@ -100,20 +117,16 @@ fn cell(fleet: &Fleet, replicas: Option<&ReplicasView>) -> Vec<AttentionView> {
     found
 }
 
-fn cluster(fleet: &Fleet, summary: &ClusterSummaryView) -> Option<AttentionView> {
-    let id = fleet.cluster_named(&summary.name)?.id;
-    let is_short =
-        summary.headroom.as_ref().is_some_and(|left| left.cpu_millis < 0 || left.memory_bytes < 0);
+fn cluster(fleet: &Fleet, cluster: &Cluster) -> Option<AttentionView> {
+    let id = cluster.id;
     let (critical, text) = if fleet.is_braked(id) {
         (true, "the brake has suspended failover; see `berth ha release-brake`")
     } else if !fleet.availability_policy(id).armed {
         (false, "failover is disarmed; see `berth ha arm`")
-    } else if is_short {
-        (false, "no failover capacity: its load would not fit after a host failure")
     } else {
         return None;
     };
-    Some(item(critical, "cluster", &summary.name, text))
+    Some(item(critical, "cluster", &cluster.name, text))
 }
 
 fn awaited_hosts(fleet: &Fleet) -> Vec<AttentionView> {
@@ -173,20 +186,6 @@ fn missing_disks(fleet: &Fleet, owner: EndpointId) -> Vec<AttentionView> {
 
 fn lacks_delta(vm: &ContainerVm) -> bool {
     matches!(&vm.state, VmState::Exited { exit, .. } if exit.error.starts_with(missing_disk::DELTA))
-}
-
-fn stopped_maintenance(fleet: &Fleet) -> Vec<AttentionView> {
-    let report = |cluster: &Cluster| {
-        let rolling =
-            fleet.rolling_maintenance(cluster.id).filter(|it| it.state == RollingState::Stopped)?;
-        Some(item(
-            false,
-            "cluster",
-            &cluster.name,
-            format!("its rolling maintenance has stopped: {}", rolling.reason),
-        ))
-    };
-    fleet.clusters().filter_map(report).collect()
 }
 
 fn hosts(fleet: &Fleet) -> Vec<AttentionView> {

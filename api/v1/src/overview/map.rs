@@ -9,7 +9,22 @@ use berth_scheduler_core::fleet::Downtime;
 
 const VMS_MAX: usize = 48;
 
-pub fn host(fleet: &Fleet, host: &Host) -> MapHostView {
+/// A host with the container VMs on it.
+#[derive(serde::Serialize, schemars::JsonSchema)]
+#[schemars(rename = "MapHostView")]
+pub struct MapHost {
+    #[serde(flatten)]
+    host: MapHostView,
+    /// The host's fault domains, each as `level=name`.
+    domain: Vec<String>,
+}
+
+pub fn host(fleet: &Fleet, host: &Host) -> MapHost {
+    let domain = host.facts.supply.domain.iter().map(|(level, name)| format!("{level}={name}"));
+    MapHost { host: load(fleet, host), domain: domain.collect() }
+}
+
+fn load(fleet: &Fleet, host: &Host) -> MapHostView {
     let here = fleet.placed_on(host.id).map(|vm| match fleet.migration_of(vm.id) {
         Some(migration) if migration.from == host.id => (vm, "leaving", Some(migration.to)),
         Some(migration) => (vm, "arriving", Some(migration.from)),

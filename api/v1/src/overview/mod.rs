@@ -3,20 +3,21 @@
 
 mod attention;
 mod map;
+mod progress;
 
 use super::call::Call;
 use super::errors::{Problem, ProblemKind};
 use super::operation::{Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
 use super::page::{Page, natural_order};
 use super::parameter::{BY_NAME, CONSISTENCY, LIST, Parameter, ParameterType};
+use super::replica_facts::ReplicaFacts;
 use super::request::{read_response, reading, with_freshness};
 use super::{in_background, lookup, replicas, show};
 use actix_web::HttpResponse;
 use berth_api_operations::access::RequiredAccess;
 use berth_model::command::Principal;
 use berth_model::view::{
-    CallerView, ClusterSummaryView, HeadroomView, ListView, MapHostView, OverviewView,
-    ReplicasView, bounds,
+    CallerView, ClusterSummaryView, HeadroomView, ListView, OverviewView, ReplicasView, bounds,
 };
 use berth_model::{Access, Cluster, EndpointId, Host};
 use berth_scheduler::Fleet;
@@ -85,7 +86,7 @@ pub const OPERATIONS: &[Operation] = &[
         answers: &[ResponseSpec {
             status: 200,
             summary: "A page of hosts.",
-            content: &[Content::Json(schema_of::<ListView<MapHostView>>)],
+            content: &[Content::Json(schema_of::<ListView<map::MapHost>>)],
             etag: true,
         }],
         problems: &[ProblemKind::NotFound],
@@ -116,19 +117,20 @@ async fn overview(call: Call) -> Result<HttpResponse, Problem> {
         // Only the leader knows the status of the replicas.
         let has_leader = scheduler.replica().leader.is_some();
         let group = if has_leader { Some(replicas::view(&scheduler.group().await)) } else { None };
-        in_background(move || of_cell(&fleet, group.as_ref())).await?
+        let api = call.api.clone();
+        in_background(move || of_cell(&fleet, group.as_ref(), &ReplicaFacts::read(&api))).await?
     };
     Ok(with_freshness(HttpResponse::Ok().json(view), &reading))
 }
 
-fn of_cell(fleet: &Fleet, replicas: Option<&ReplicasView>) -> OverviewView {
+fn of_cell(fleet: &Fleet, replicas: Option<&ReplicasView>, own: &ReplicaFacts) -> OverviewView {
     let mut clusters: Vec<_> = fleet.clusters().map(|cluster| summary(fleet, cluster)).collect();
     clusters.sort_by(|one, other| natural_order(&one.name, &other.name));
     let mut hosts = BTreeMap::new();
     for (condition, count) in clusters.iter().flat_map(|cluster| &cluster.hosts) {
         *hosts.entry(condition.clone()).or_default() += count;
     }
-    let (attention, attention_omitted) = attention::of_cell(fleet, replicas, &clusters);
+    let (attention, attention_omitted) = attention::of_cell(fleet, replicas, own);
 
     OverviewView {
         cell: show::cell_name(fleet),

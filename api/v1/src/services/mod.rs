@@ -30,7 +30,7 @@ use berth_model::{Access, ServiceId};
 use berth_scheduler::Fleet;
 
 const SUMMARY: &str = "Id, name, or `endpoint/name` where the name is not unique.";
-const SERVICE: Parameter = Parameter::path("service", PATTERN, SUMMARY, "web");
+pub const SERVICE: Parameter = Parameter::path("service", PATTERN, SUMMARY, "web");
 const FIELDS: Parameter = fields(schema_of::<ServiceView>);
 const ONE: ResponseSpec = ResponseSpec {
     status: 200,
@@ -283,7 +283,7 @@ async fn delete(call: Call) -> Result<HttpResponse, Problem> {
     Ok(HttpResponse::NoContent().finish())
 }
 
-fn find<'a>(call: &Call, fleet: &'a Fleet) -> Result<&'a Service, Problem> {
+pub fn find<'a>(call: &Call, fleet: &'a Fleet) -> Result<&'a Service, Problem> {
     let text = call.path("service");
     let by_id = text.parse().ok().and_then(|id| fleet.service(id));
     let by_id = by_id.filter(|service| call.caller.reaches(service.meta.endpoint));

@@ -159,7 +159,7 @@ impl Apply<'_> {
             body.policy.0.failure_domain.get_or_insert(None);
             self.change(&Key::named(Kind::Cluster, &name), |plan| {
                 let id = plan.fleet.cluster_named(&name).ok_or_else(|| gone("cluster"))?.id;
-                objects::configure_cluster(plan, id, &body)
+                objects::configure_cluster(plan, id, &body, false)
             })?;
         }
         Ok(())

@@ -19,7 +19,7 @@ use std::marker::PhantomData;
 const OBJECTS_MAX: u32 = 16_384;
 
 /// Objects with their settings. Omitted fields take their default, except a cluster's
-/// `policy.cpu_model` and `availability.armed`, which are unchanged.
+/// `policy.cpu_model` and `availability.armed`, which are unchanged. A disarmed cluster stays disarmed.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {

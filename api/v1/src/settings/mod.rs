@@ -73,7 +73,7 @@ pub const OPERATIONS: &[Operation] = &[
         answers: &[ResponseSpec {
             status: 200,
             summary: "The changes.",
-            content: &[Content::Json(schema_of::<ApplyView>)],
+            content: &[Content::Json(schema_of::<Applied>)],
             etag: false,
         }],
         problems: &[
@@ -104,12 +104,30 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     Ok(read_response(&call, &reading, &etag.0, &settings))
 }
 
+/// The changes that `POST /v1/settings/apply` made, or would make in a dry run.
+#[derive(serde::Serialize, schemars::JsonSchema)]
+#[schemars(rename = "ApplyView")]
+struct Applied {
+    #[serde(flatten)]
+    view: ApplyView,
+    /// The clusters that stay disarmed, although the input has `armed: true`.
+    still_disarmed: Vec<String>,
+}
+
 async fn post(call: Call) -> Result<HttpResponse, Problem> {
     let write = WriteRequest::read(&call);
     let mut settings: Settings = call.body()?;
     let (dry_run, prune) = (call.flag("dry_run"), call.flag("prune"));
     let permit = call.api.query_permit().await?;
     let fleet = reading(&call).await?.fleet;
+    let is_disarmed = |name: &String| {
+        fleet.cluster_named(name).is_some_and(|it| !fleet.availability_policy(it.id).armed)
+    };
+    let armed = settings
+        .clusters
+        .iter()
+        .filter(|it| it.body.availability.as_ref().is_some_and(|it| it.armed == Some(true)));
+    let still_disarmed = armed.map(|it| it.name.clone()).filter(is_disarmed).collect();
     let (plan, mut view, listed) = in_background(move || {
         let _permit = permit;
         let planned = apply::plan(&fleet, &write, &mut settings, prune);
@@ -125,5 +143,5 @@ async fn post(call: Call) -> Result<HttpResponse, Problem> {
         plan.submit(&call.api, None).await?;
         services::submit(&call, changed).await?;
     }
-    Ok(HttpResponse::Ok().json(ApplyView { dry_run, ..view }))
+    Ok(HttpResponse::Ok().json(Applied { view: ApplyView { dry_run, ..view }, still_disarmed }))
 }

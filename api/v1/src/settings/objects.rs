@@ -33,15 +33,18 @@ pub fn configure_cluster(
     plan: &mut Plan,
     cluster: ClusterId,
     body: &ClusterBody,
+    may_arm: bool,
 ) -> Result<(), Problem> {
     let set = policies::set(&plan.fleet, cluster, body.policy.0.clone());
     set.and_then(|set| plan.push(set)).map_err(|problem| within("policy", problem))?;
     if let Some(patch) = &body.availability {
-        // An operator disarms a cluster for maintenance, so only an explicit `armed` rearms it.
+        // An operator disarms a cluster for maintenance, so a periodic apply must not arm it.
         let armed = plan.fleet.availability_policy(cluster).armed;
         let base = AvailabilityPolicy { armed, ..AvailabilityPolicy::default() };
         availability::patched(&base, patch)
-            .map(Box::new)
+            .map(|policy| {
+                Box::new(AvailabilityPolicy { armed: policy.armed && (armed || may_arm), ..policy })
+            })
             .and_then(|policy| plan.push(CommandBody::SetAvailability { cluster, policy }))
             .map_err(|problem| within("availability", problem))?;
     }

@@ -81,7 +81,7 @@ pub fn condition(fleet: &Fleet, host: &Host) -> (&'static str, Option<Timestamp>
 /// Returns true if a host is drained and in maintenance, so that it may be powered off without an
 /// alert.
 pub fn is_drained(fleet: &Fleet, host: &Host) -> bool {
-    host.maintenance && fleet.load_of_host(host).placed == 0
+    host.maintenance && fleet.is_empty_host(host.id)
 }
 
 /// Returns the view of a datastore. The caller computes `problems` once for all datastores, because

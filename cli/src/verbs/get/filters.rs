@@ -65,6 +65,9 @@ impl Filters {
         ];
         let supported = [own_filters(kind), &["--label", "--limit"][..]].concat();
         for (flag, _) in flags.into_iter().filter(|(_, is_set)| *is_set) {
+            if kind == Kind::Risks {
+                bail!("{flag} does not apply to risks; filter the output of --output json");
+            }
             if is_single_object {
                 bail!("{flag} applies to lists; omit it for a single object");
             }
@@ -101,7 +104,7 @@ impl Filters {
 /// Returns the filters of the kind's list operation, except the filters of every list.
 fn own_filters(kind: Kind) -> &'static [&'static str] {
     match kind {
-        Kind::Cell | Kind::Policies | Kind::Tasks => &[],
+        Kind::Cell | Kind::Policies | Kind::Tasks | Kind::Risks => &[],
         Kind::Clusters | Kind::Endpoints => &["--search"],
         Kind::Hosts => &["--cluster", "--datastore", "--state", "--condition", "--search"],
         Kind::Datastores => &["--host", "--search"],

@@ -98,6 +98,8 @@ pub enum Kind {
     Secrets,
     #[value(alias = "config")]
     Configs,
+    #[value(alias = "risk")]
+    Risks,
 }
 
 impl Kind {
@@ -106,7 +108,7 @@ impl Kind {
     fn events(self) -> &'static [&'static str] {
         match self {
             // These kinds emit no events, or also change without an event.
-            Kind::Cell | Kind::Volumes | Kind::EndpointNetworks => &[],
+            Kind::Cell | Kind::Risks | Kind::Volumes | Kind::EndpointNetworks => &[],
             Kind::Services | Kind::Tasks | Kind::Secrets | Kind::Configs => &[],
             Kind::Networks => &["host"],
             Kind::Clusters => &["cluster", "host", "container-vm", "placement"],
@@ -263,6 +265,7 @@ impl GetCommand<'_> {
                     async |query: &ListQuery, _: &ListOptions| client.tasks(service, query).await;
                 self.render_pages(&TASKS, kind, page).await
             }
+            Kind::Risks => super::inspect::risks::render(client, object, self.format).await,
             Kind::Secrets => self.secrets(&SECRETS, kind, SecretKind::Secret).await,
             Kind::Configs => self.secrets(&CONFIGS, kind, SecretKind::Config).await,
         }

@@ -42,7 +42,8 @@ pub async fn run(Arguments { kind, name, connection }: Arguments) -> Result<()> 
     // Choose the id whose events are shown. A migration has no events of its own, so use the id of
     // the migrated container VM.
     let id = object["id"].as_str().or(object["container"].as_str());
-    let without_events = [Kind::EndpointNetworks, Kind::Services, Kind::Secrets, Kind::Configs];
+    let without_events =
+        [Kind::EndpointNetworks, Kind::Services, Kind::Secrets, Kind::Configs, Kind::Risks];
     let recent = match id.filter(|_| !without_events.contains(&kind)) {
         Some(id) => client.newest_events(Some(id), EVENTS_MAX).await?.items,
         None => Vec::new(),
@@ -51,8 +52,14 @@ pub async fn run(Arguments { kind, name, connection }: Arguments) -> Result<()> 
         (Kind::ContainerVms, Some(id)) => client.explain_placement(id).await?.reasons,
         _ => Vec::new(),
     };
+    let protection = match (kind, id) {
+        (Kind::ContainerVms, Some(id)) => Some(client.container_vm_protection(id).await),
+        (Kind::Services, Some(id)) => Some(client.service_protection(id).await),
+        _ => None,
+    };
     if connection.output != Format::Table {
-        let all = json!({"object": object, "placement": reasons, "events": recent});
+        let protection = protection.and_then(Result::ok);
+        let all = json!({"object": object, "placement": reasons, "protection": protection, "events": recent});
         return output::structured(connection.output, &all);
     }
     if kind == Kind::ContainerVms {
@@ -66,6 +73,11 @@ pub async fn run(Arguments { kind, name, connection }: Arguments) -> Result<()> 
     fields(&mut text, &without_revisions(object), 0);
     if !reasons.is_empty() {
         text += &section("Placement", reasons);
+    }
+    if let Some(view) = protection {
+        let unknown = |error| vec![format!("unknown: {error}")];
+        text +=
+            &section("Protection", view.map_or_else(unknown, |it| super::risks::protection(&it)));
     }
     if kind == Kind::Hosts {
         text += &section("Container VMs", container_vms(&client, &name).await?);

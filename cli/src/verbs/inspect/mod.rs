@@ -3,5 +3,6 @@
 pub mod bundle;
 pub mod describe;
 mod redact;
+pub mod risks;
 pub mod status;
 pub mod ui;

@@ -4,12 +4,14 @@ use crate::verbs::connection::Connection;
 use crate::verbs::output::{self, Format};
 use anyhow::Result;
 use berth_cli_base::units;
+use berth_client::view::RiskView;
 use berth_client::view::{ClusterSummaryView, MemberRole, OverviewView, ReplicasView};
 use std::collections::BTreeMap;
 
 /// Maximum number of rows in the table of clusters and in the table of problems, so that `berth
 /// status` fits in 24 lines.
 const ROWS_MAX: usize = 6;
+const CLUSTERS_MAX: usize = 5;
 
 /// Show the health and capacity of the cell, and what needs attention.
 ///
@@ -23,26 +25,48 @@ pub struct Arguments {
     connection: Connection,
 }
 
+#[derive(serde::Serialize)]
+struct Status {
+    #[serde(flatten)]
+    overview: OverviewView,
+    /// `None` if they are unknown.
+    risks: Option<Vec<RiskView>>,
+}
+
 pub async fn run(Arguments { connection }: Arguments) -> Result<()> {
     let client = connection.client()?.reading_stale();
     let overview = client.overview().await?;
+    let risks = client.risks().await.ok().map(|view| view.items);
     if connection.output != Format::Table {
-        return output::structured(connection.output, &overview);
+        return output::structured(connection.output, &Status { overview, risks });
     }
     let (first, replicas) = match client.caller().await?.endpoint {
         Some(endpoint) => (("Endpoint", endpoint), None),
         None => (("Cell", overview.cell.clone()), Some(client.replicas().await?)),
     };
-    output::text(&render(first, replicas.as_ref(), &overview))
+    output::text(&render(first, replicas.as_ref(), &overview, risks.as_deref()))
 }
 
-fn render(first: (&str, String), replicas: Option<&ReplicasView>, view: &OverviewView) -> String {
+fn render(
+    first: (&str, String),
+    replicas: Option<&ReplicasView>,
+    view: &OverviewView,
+    risks: Option<&[RiskView]>,
+) -> String {
     let health = match view.attention.first() {
         None => "ok",
         Some(worst) if worst.critical => "critical",
         Some(_) => "warning",
     };
-    let mut facts = vec![first, ("Health", health.to_owned())];
+    let open: Vec<_> = risks.unwrap_or_default().iter().filter(|it| !it.accepted).collect();
+    let count = match risks.map(<[_]>::len) {
+        None => "unknown; see `berth get risks`".to_owned(),
+        Some(0) => "none".to_owned(),
+        Some(all) => {
+            format!("{} open, {} accepted; see `berth get risks`", open.len(), all - open.len())
+        }
+    };
+    let mut facts = vec![first, ("Health", health.to_owned()), ("Risks", count)];
     if let Some(replicas) = replicas {
         facts.extend([("Schedulers", schedulers(replicas)), ("Hosts", counts(&view.hosts))]);
     }
@@ -52,16 +76,16 @@ fn render(first: (&str, String), replicas: Option<&ReplicasView>, view: &Overvie
         facts.iter().map(|(name, value)| format!("{name:15}{value}\n")).collect();
 
     let mut clusters: Vec<&ClusterSummaryView> = view.clusters.iter().collect();
-    if clusters.len() > ROWS_MAX {
+    if clusters.len() > CLUSTERS_MAX {
         let usage =
             |it: &ClusterSummaryView| share(it.allocated.memory_bytes, it.allocatable.memory_bytes);
         clusters.sort_by_key(|cluster| std::cmp::Reverse(usage(cluster)));
     }
     if !clusters.is_empty() {
         let header = ["cluster", "hosts up", "placed", "cpu", "memory", "failover headroom"];
-        let rows = clusters.iter().take(ROWS_MAX).map(|cluster| row(cluster)).collect();
+        let rows = clusters.iter().take(CLUSTERS_MAX).map(|cluster| row(cluster)).collect();
         text += &format!("\n{}", output::render_table(&header, rows));
-        text += &more(clusters.len() as u64, "`berth get clusters`");
+        text += &more(clusters.len() as u64, CLUSTERS_MAX, "`berth get clusters`");
     }
     if !view.attention.is_empty() {
         let rows = view.attention.iter().take(ROWS_MAX).map(|item| {
@@ -79,13 +103,19 @@ fn render(first: (&str, String), replicas: Option<&ReplicasView>, view: &Overvie
         );
         let has_holds = view.attention.iter().any(|item| item.kind == "hold");
         let commands = if has_holds { "`berth hold ls` and `berth ui`" } else { "`berth ui`" };
-        text += &more(view.attention.len() as u64 + view.attention_omitted, commands);
+        text += &more(view.attention.len() as u64 + view.attention_omitted, ROWS_MAX, commands);
+    }
+    // Risks get the rows that problems leave, after a blank line and a header.
+    let rows = open.iter().take(ROWS_MAX.saturating_sub(view.attention.len() + 2));
+    let rows: Vec<_> = rows.map(|it| vec![it.id.clone(), super::risks::summary(it, 1)]).collect();
+    if !rows.is_empty() {
+        text += &format!("\n{}", output::render_table(&["risk", "effect"], rows));
     }
     text
 }
 
-fn more(all: u64, command: &str) -> String {
-    match all.saturating_sub(ROWS_MAX as u64) {
+fn more(all: u64, shown: usize, command: &str) -> String {
+    match all.saturating_sub(shown as u64) {
         0 => String::new(),
         omitted => format!("and {omitted} more; see {command}\n"),
     }
@@ -153,11 +183,12 @@ mod tests {
             ("Cell", "c".to_owned()),
             Some(&replicas),
             &serde_json::from_value(view).unwrap(),
+            Some(&[]),
         );
         assert!(text.lines().count() < 24 && text.lines().all(|line| line.len() <= 80), "{text}");
         assert!(
             text.lines()
-                .nth(7)
+                .nth(8)
                 .is_some_and(|line| line.starts_with("c99") && line.ends_with("none")),
             "{text}"
         );

@@ -1,6 +1,7 @@
 //! `berth cluster drain`: empties a cluster, and reports the objects that remain.
 
 use super::drain::{POLL_INTERVAL, leaving_details, report_changes, report_stranded};
+use super::preview;
 use crate::verbs::connection::Connection;
 use crate::verbs::output::{self, Format};
 use crate::verbs::polling::retry_unavailable;
@@ -9,6 +10,7 @@ use anyhow::{Context, Result, bail, ensure};
 use berth_cli_base::clock;
 use berth_cli_base::units::{parse_seconds, word};
 use berth_client::WriteOptions;
+use berth_client::view::PreviewRequest;
 use berth_client::view::{ClusterDrainRequest, ClusterDrainView, LeavingState};
 use std::time::Duration;
 
@@ -23,6 +25,9 @@ pub struct Arguments {
     /// their endpoint's default cluster.
     #[arg(long)]
     move_pinned: bool,
+    /// Show the moves and the risks that they add, and change nothing.
+    #[arg(long)]
+    dry_run: bool,
     /// Do not wait until the cluster is empty.
     #[arg(long)]
     no_wait: bool,
@@ -34,9 +39,16 @@ pub struct Arguments {
 }
 
 pub async fn drain(arguments: Arguments) -> Result<()> {
-    let Arguments { cluster, to_cluster, move_pinned, no_wait, timeout, connection } = arguments;
+    let Arguments { cluster, to_cluster, move_pinned, dry_run, no_wait, timeout, connection } =
+        arguments;
     let (client, mut request) = (connection.client()?, ClusterDrainRequest::default());
     (request.to_cluster, request.move_pinned) = (to_cluster, move_pinned);
+    let operation =
+        PreviewRequest::ClusterDrain { cluster: cluster.clone(), options: request.clone() };
+    if dry_run {
+        return preview::show(&client, &operation, connection.output).await;
+    }
+    preview::warn(&client, &operation).await;
     let response = client.drain_cluster(&cluster, &request, &WriteOptions::NONE).await;
     let mut view =
         with_host_reasons(response).with_context(|| format!("`{cluster}` was not drained"))?;

@@ -1,6 +1,7 @@
 //! `berth host drain`, `shutdown`, `reboot` and `status`: empty hosts and report everything that
 //! remains on them.
 
+use super::preview;
 use crate::verbs::cluster::incident;
 use crate::verbs::connection::Connection;
 use crate::verbs::output::{self, Format};
@@ -10,6 +11,7 @@ use crate::verbs::{get, selector};
 use anyhow::{Context, Result, bail};
 use berth_cli_base::units::{self, parse_word, word};
 use berth_cli_base::{clock, progress};
+use berth_client::view::PreviewRequest;
 use berth_client::view::{
     HostDrainView, LeavingState, LeavingView, ShutdownRequest, StrandedItemView, StrandedView,
 };
@@ -30,6 +32,9 @@ pub struct Arguments {
 
 #[derive(Clone, Debug, clap::Args)]
 struct Waiting {
+    /// Show the moves and the risks that they add, and change nothing.
+    #[arg(long)]
+    dry_run: bool,
     /// Do not wait until the host is empty.
     #[arg(long)]
     no_wait: bool,
@@ -55,6 +60,11 @@ pub struct ShutdownArguments {
 pub async fn drain(arguments: Arguments) -> Result<()> {
     let (client, Arguments { hosts, waiting }) =
         (arguments.waiting.connection.client()?, arguments);
+    let operation = PreviewRequest::Drain { hosts: hosts.clone() };
+    if waiting.dry_run {
+        return preview::show(&client, &operation, waiting.connection.output).await;
+    }
+    preview::warn(&client, &operation).await;
     let Some(host) = selector::single_host(&hosts) else {
         return drain_together(&client, &hosts, &waiting).await;
     };
@@ -92,6 +102,11 @@ pub async fn shut_down(arguments: ShutdownArguments, reboot: bool) -> Result<()>
     let ShutdownArguments { policy, host, waiting } = arguments;
     let (client, host) = (waiting.connection.client()?, &host);
     let request = ShutdownRequest { reboot, policy };
+    let operation = PreviewRequest::Shutdown { host: host.clone(), options: request };
+    if waiting.dry_run {
+        return preview::show(&client, &operation, waiting.connection.output).await;
+    }
+    preview::warn(&client, &operation).await;
     let initial_status =
         with_host_reasons(client.shut_down_host(host, &request, &WriteOptions::NONE).await)
             .with_context(|| format!("cannot prepare `{host}` for shutdown"))?;
@@ -204,7 +219,10 @@ fn show(view: &HostDrainView, format: Format) -> Result<()> {
     };
     let frozen =
         view.frozen.iter().map(|name| row(name, "frozen", "it starts when the host is back"));
-    let held = view.placements.iter().map(|id| row(id, "placement", "nothing runs on it"));
+    let held = view
+        .placements
+        .iter()
+        .map(|id| row(id, "placement", "it has not moved yet; see `berth status`"));
     let rows: Vec<Vec<String>> = left.chain(frozen).chain(held).collect();
     if rows.is_empty() { Ok(()) } else { output::table(&["name", "state", "details"], rows) }
 }

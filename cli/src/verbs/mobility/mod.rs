@@ -8,6 +8,7 @@ pub mod balance;
 pub mod cell_plan;
 pub mod cluster_drain;
 pub mod drain;
+mod preview;
 pub mod rolling;
 pub mod upgrade;
 

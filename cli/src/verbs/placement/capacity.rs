@@ -146,12 +146,8 @@ pub async fn what_if(question: WhatIf) -> Result<()> {
     show_moves(&response, connection.output)
 }
 
-fn show_moves(response: &WhatIfView, format: Format) -> Result<()> {
-    if format != Format::Table {
-        return output::structured(format, response);
-    }
-    let rows: Vec<Vec<String>> = response
-        .moves
+pub fn move_table(moves: &[berth_client::view::MoveView]) -> Result<()> {
+    let rows: Vec<Vec<String>> = moves
         .iter()
         .map(|one| {
             let refused = one.explanation.as_ref().map_or("", |why| why.summary.as_str());
@@ -160,7 +156,14 @@ fn show_moves(response: &WhatIfView, format: Format) -> Result<()> {
             vec![one.kind.clone(), name, one.from.clone(), to.to_owned()]
         })
         .collect();
-    output::table(&["kind", "name", "from", "to"], rows)?;
+    output::table(&["kind", "name", "from", "to"], rows)
+}
+
+fn show_moves(response: &WhatIfView, format: Format) -> Result<()> {
+    if format != Format::Table {
+        return output::structured(format, response);
+    }
+    move_table(&response.moves)?;
     for cluster in &response.suspended {
         output::line(&format!(
             "cluster {cluster} would be braked or is disarmed: its restarts would wait for an operator"

@@ -65,13 +65,15 @@ pub async fn apply(arguments: ApplyArguments) -> Result<()> {
     let ApplyArguments { files, dry_run, prune, connection } = arguments;
     let input = Input::read(&files)?;
     let options = WriteOptions { dry_run, ..WriteOptions::NONE };
-    let view = match connection.client()?.apply_settings(&input.body(), prune, &options).await {
+    let (client, body) = (connection.client()?, input.body());
+    let view = match client.apply_settings(&body, prune, &options).await {
         Ok(view) => view,
         Err(error) => {
             let located = error.problem().and_then(|problem| input.locate(problem));
             return Err(located.map_or_else(|| error.into(), |message| anyhow!(message)));
         }
     };
+    super::warnings::of_settings(&client, &body).await;
     match connection.output {
         Format::Table => output::text(&diff(&view)),
         Format::Json | Format::Yaml => output::structured(connection.output, &view),

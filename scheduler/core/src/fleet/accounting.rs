@@ -86,6 +86,7 @@ impl Fleet {
         let mut after = ContainerVm::clone(&before);
         change(&mut after);
         self.follow_task(at, &before, &mut after);
+        self.follow_admission(&before, &mut after);
         after.meta.modified = at.index;
         self.container_out(at.index, &before, Some(&after));
         self.container_in(at.index, &after, Some(&before));
@@ -99,8 +100,12 @@ impl Fleet {
         }
         self.emit_actions(at, &before, &after);
         self.follow_client(at, &before, Some(&after));
+        let comes_or_goes = before.state.charged().is_some() != after.state.charged().is_some();
         self.containers.insert(id, Arc::new(after));
         self.follow_container(at, id);
+        if comes_or_goes {
+            self.follow_slot(at, &before);
+        }
     }
 
     pub(super) fn drop_container(&mut self, at: ApplyContext, id: ContainerId) {

@@ -37,6 +37,7 @@ mod keys;
 mod names;
 mod network;
 mod projection;
+mod protection;
 mod query;
 mod reservations;
 mod restore;
@@ -300,6 +301,12 @@ impl Fleet {
         self.check_roll_call(&body)?;
         self.check_level(body.level())?;
         self.check_not_deleting(at.endpoint, &body)?;
+        let closed = self.closed_again_by(&body);
+        let change = self.dispatch(at, body)?;
+        Ok(self.keep_maintenance(at, &closed, change))
+    }
+
+    fn dispatch(&mut self, at: ApplyContext, body: CommandBody) -> Answer {
         match body {
             CommandBody::Bootstrap(_) | CommandBody::FoundCell { .. } => Ok(Change::Nothing),
             CommandBody::CreateCluster { id, name, policy } => {
@@ -463,6 +470,7 @@ impl Fleet {
             CommandBody::UndrainCluster { cluster } => self.undrain_cluster(at, cluster),
             CommandBody::Relocate(relocation) => self.relocate(at, *relocation),
             CommandBody::Service(command) => self.apply_service(at, *command),
+            CommandBody::Protection(command) => self.apply_protection(at, *command),
             CommandBody::Recovery(command) => self.apply_recovery(at, *command),
             CommandBody::Secret(command) => self.apply_secret(at, *command),
             CommandBody::DrainHosts { hosts } => self.drain_hosts(at, &hosts),

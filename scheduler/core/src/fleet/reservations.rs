@@ -111,14 +111,14 @@ impl Fleet {
         }
         let matched = shape.matched.as_ref().map_or(MatchedRules::NONE, |(_, matched)| matched);
         let charge = if victims.is_empty() {
-            let charge = self.admit_place(endpoint, demand, &place, matched)?;
+            let charge = self.admit_place(endpoint, demand, &place, matched, false)?;
             self.record_placement(planned, place.host)?;
             charge
         } else {
             let before = self.clone();
             let admitted = self
                 .displace_reservations(at, place.host, demand.priority, &victims)
-                .and_then(|()| self.admit_place(endpoint, demand, &place, matched))
+                .and_then(|()| self.admit_place(endpoint, demand, &place, matched, false))
                 .and_then(|charge| self.record_placement(planned, place.host).map(|()| charge));
             match admitted {
                 Ok(charge) => charge,
@@ -149,6 +149,7 @@ impl Fleet {
         demand: &Demand,
         place: &Placement,
         matched: &MatchedRules,
+        recovers: bool,
     ) -> Result<Resources, Rejection> {
         let host = self.host(place.host).ok_or(Rejection::NoSuchHost)?;
         let request = AdmissionRequest {
@@ -158,6 +159,7 @@ impl Fleet {
             disks: Disks::of(place),
             numa: Some(place.numa),
             load: LoadBasis::Now,
+            recovers,
             ..AdmissionRequest::create(demand, None)
         };
         check_pins(demand, place)?;
@@ -248,6 +250,48 @@ impl Fleet {
         self.change_reservation(at, id, |held| held.expires_at = expires_at);
         self.emit_change(at, owner, Subject::Reservation(id), ChangedPart::Expiry);
         Ok(Change::Extended { reservation: id })
+    }
+
+    /// Whether the reservation should leave its host, and can. Once a container VM has claimed it, the VM's
+    /// disks decide where it can start.
+    pub(crate) fn is_to_move(&self, held: &Reservation) -> bool {
+        let host = held.place.host;
+        self.has_safeguards()
+            && (self.drain_of(host).is_some_and(|it| it.migrates()) || self.is_handing_over(host))
+            && self.hold_on(&berth_model::Record::Host(host)).is_none()
+            && held.wish.demand.host.is_none()
+            && !held.is_for_migration()
+            && !self.indexes.claims.contains_key(&held.id)
+    }
+
+    pub(super) fn move_reservation(
+        &mut self,
+        at: ApplyContext,
+        id: ReservationId,
+        to: Placement,
+    ) -> Answer {
+        let old = self.reservations.get(&id).filter(|it| self.is_to_move(it)).cloned();
+        let old = old.ok_or(Rejection::NoSuchReservation(id))?;
+        let (owner, spec) = (old.meta.endpoint, &old.wish);
+        check_shape(&spec.demand, &to)?;
+        self.atomically(|fleet| {
+            fleet.remove_reservation(&old);
+            let matched = fleet.matched(owner, &spec.labels);
+            let charge =
+                fleet.admit_place(EndpointId::SYSTEM, &spec.demand, &to, &matched, true)?;
+            fleet.record_placement(Planned { at: at.index, by: 0 }, to.host)?;
+            let mut new = Reservation { charge, place: to, ..Reservation::clone(&old) };
+            new.meta.modified = at.index;
+            fleet.hold(new, &matched, hash::placement_spec(spec));
+            fleet.note_opportunity(at.index);
+            fleet.emit_change(at, owner, Subject::Reservation(id), ChangedPart::Location);
+            Ok(Change::Reserved { items: vec![Ok(id)] })
+        })
+    }
+
+    /// Applies the move of a reservation to a planner's copy of the fleet.
+    pub(crate) fn project_reservation(&mut self, id: ReservationId, to: Placement) -> Answer {
+        self.move_reservation(self.at_present(), id, to)
     }
 
     /// Releases the reservations that have expired.

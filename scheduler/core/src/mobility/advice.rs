@@ -52,7 +52,7 @@ pub struct DrainStatus {
     pub drain: Option<Drain>,
     /// The remaining container VMs and their status, in drain order.
     pub left: Vec<(ContainerId, Leaving)>,
-    /// Capacity reservations that clients hold on the host. They are never moved and do not prevent
+    /// Capacity reservations that clients hold on the host. They leave last, and do not prevent
     /// powering off the host.
     pub reservations: Vec<ReservationId>,
     /// Container VMs that were stopped for the host's shutdown and will restart on the same host.
@@ -345,7 +345,7 @@ fn plan_priority_moves(round: &mut Round<'_>, cluster: ClusterId) {
         }
     }
     if fleet.rules().len() > 0 {
-        for step in [Round::repair, Round::fail_back] {
+        for step in [Round::repair, Round::fail_back, Round::spread] {
             for vm in hosts.iter().flat_map(|host| fleet.placed_on(*host)) {
                 step(round, vm.id);
             }

@@ -3,7 +3,7 @@
 //! ```text
 //!  fleet, usage, time ─► Mover::plan ─► 1 hosts that are drained ───────────────┐
 //!                                       2 required rules that are broken        ├─► Migrate, each
-//!                                       3 back to a preferred or a former host  │
+//!                                       3 preferred, spread or former hosts     │
 //!                                       4 balancing across clusters             │
 //!                                       5 balancing or packing in a cluster ────┘
 //! ```
@@ -25,6 +25,7 @@ mod evacuation;
 mod group_move;
 mod history;
 mod move_group;
+mod reservations;
 mod rolling;
 mod round;
 mod storage_moves;
@@ -76,6 +77,7 @@ pub struct Mover {
     topology: (u64, u64),
     balancers: BTreeMap<ClusterId, Balancer>,
     rolling: RollingPlanner,
+    reservations: reservations::ReservationMover,
     clusters: ClusterBalancer,
     storage: StorageBalancer,
 }
@@ -96,6 +98,14 @@ impl Mover {
         }
         self.history.update(fleet, now);
         self.rolling.plan(fleet, &self.history, now)
+    }
+
+    /// Returns the commands that move reservations off drained hosts. They must be applied in order.
+    pub fn plan_reservations(&mut self, fleet: &Fleet, now: Timestamp) -> Vec<CommandBody> {
+        if fleet.roll_call().is_some() {
+            return Vec::new();
+        }
+        self.reservations.plan(fleet, now)
     }
 
     /// Returns the commands that start the moves of automatic storage balancing. They must be applied
@@ -166,6 +176,10 @@ impl Mover {
             self.attempt(round, (id, MovePurpose::MoveBack), Round::fail_back);
         }
         round.searches_left = SEARCHES_MAX;
+        for id in self.violations.crowded() {
+            self.attempt(round, (id, MovePurpose::Spread), Round::spread);
+        }
+        round.searches_left = SEARCHES_MAX;
         let mut is_open = BTreeMap::new();
         for (id, home) in round.fleet.homes() {
             if *is_open.entry(home).or_insert_with(|| round.is_settled(home)) {
@@ -183,7 +197,9 @@ impl Mover {
     /// Delays further moves of the container VMs in a proposal that was rejected or whose outcome
     /// is unknown.
     pub fn refused(&mut self, proposal: &MoveProposal, now: Timestamp) {
-        for purpose in [MovePurpose::Drain, MovePurpose::Repair, MovePurpose::MoveBack] {
+        for purpose in
+            [MovePurpose::Drain, MovePurpose::Repair, MovePurpose::MoveBack, MovePurpose::Spread]
+        {
             proposal.moves.iter().for_each(|one| self.back_off((one.container, purpose), now));
         }
     }
@@ -256,6 +272,7 @@ enum MovePurpose {
     Drain,
     Repair,
     MoveBack,
+    Spread,
 }
 
 fn awaits_replicas(fleet: &Fleet, id: ContainerId) -> bool {

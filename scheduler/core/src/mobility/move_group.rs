@@ -63,6 +63,14 @@ pub(super) struct Penalty {
     /// The cost of only the violated preferred rules that select hosts, summed over the VMs that
     /// have failback enabled.
     pub hosts: u64,
+    /// The cost of only the spread preferences of services.
+    pub spread: u64,
+}
+
+impl Penalty {
+    pub fn is_within(self, other: Penalty) -> bool {
+        self.all <= other.all && self.hosts <= other.hosts && self.spread <= other.spread
+    }
 }
 
 /// A host that admits the group, and the moves to it.
@@ -75,7 +83,7 @@ pub(super) struct MoveTarget {
     /// The required rules that the group's first VM would still violate on the target host.
     pub violated: Vec<RuleId>,
     /// Number of VMs in the group whose disks must be copied because the target host cannot reach
-    /// them.
+    /// them. They count twice for a host without shared storage, where they could not fail over.
     copies: usize,
     /// The host's score under the cluster's placement strategy. Lower is better.
     score: u64,
@@ -288,7 +296,11 @@ impl MoveGroup {
                             )
                         })
                     };
-                    let copies = self.members.iter().filter(needs_copy).count();
+                    let is_shared = |id| fleet.datastore(id).is_some_and(|it| it.hosts.len() > 1);
+                    let weight = |_| {
+                        if host.facts.datastores.keys().copied().any(is_shared) { 1 } else { 2 }
+                    };
+                    let copies = self.members.iter().filter(needs_copy).map(weight).sum();
                     let violated = fleet.violated_on(host, self.first());
                     let violated = violated.iter().map(|it| it.rule.id).collect();
                     found.push(MoveTarget {
@@ -427,6 +439,7 @@ impl MoveGroup {
             };
             let query = PlacementQuery::run(vm.endpoint(), demand, vm.labels(), None);
             penalty.all += u64::from(scan::penalty(&self.without_members, host, &query, matched));
+            penalty.spread += self.without_members.crowding(host, candidate);
             if *fails_back {
                 penalty.hosts += host_penalty(&self.without_members, matched, host);
             }

@@ -18,6 +18,7 @@ use berth_model::cluster::datastore::DatastoreFault;
 use berth_model::rolling::{
     HostPhase, HostStep, RollingHost, RollingMaintenance, RollingOptions, RollingState, RollingStep,
 };
+use berth_model::{Admission, Scope};
 use berth_model::{Cluster, ClusterId, CommandBody, Host, HostId, HostState, Rejection, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -269,12 +270,17 @@ fn try_drain(
     let before = round.projected.clone();
     let was_closed =
         before.host(host).is_some_and(|it| it.maintenance) && before.is_empty_host(host);
+    let may_use_reserve =
+        options.uses_failover_capacity || cluster.policy.admission == Admission::Off;
     round.projected.project_drain(host);
     let outcome = match empty(round, host) {
         Err(rejection) => Err(rejection.to_string()),
         Ok(false) if !is_alone => Err("some of its container VMs cannot move yet".to_owned()),
-        Ok(_) if was_closed || is_alone && options.uses_failover_capacity => Ok(()),
-        Ok(_) => failover_capacity::check(&round.projected, cluster).map_err(|refusal| {
+        Ok(_) if was_closed || is_alone && may_use_reserve => Ok(()),
+        Ok(_) if !is_alone && gathers_replicas(&before, &round.projected, host) => {
+            Err("one failure could then stop all replicas of a service".to_owned())
+        }
+        Ok(_) => failover_capacity::check_change(&before, &round.projected, cluster).map_err(|refusal| {
             format!(
                 "the cluster would lack its failover capacity; free some capacity, or start again \
                  with --use-failover-capacity ({refusal})"
@@ -282,6 +288,20 @@ fn try_drain(
         }),
     };
     outcome.inspect_err(|_| round.projected = before)
+}
+
+/// Whether a host's drain leaves a service on one host, or in one of the domains that it spreads over.
+fn gathers_replicas(before: &Fleet, after: &Fleet, host: HostId) -> bool {
+    before.placed_on(host).filter_map(|vm| before.service(vm.task()?.service)).any(|service| {
+        let is_spread = |fleet: &Fleet, scope| {
+            let hosts =
+                fleet.tasks_of(service.id).filter_map(|vm| fleet.host(vm.state.charged()?.0));
+            let mut buckets = hosts.filter_map(|host| fleet.bucket(host, scope));
+            buckets.next().is_some_and(|first| buckets.any(|other| other != first))
+        };
+        let mut scopes = service.spec.template.placement.spread.iter().chain([&Scope::Host]);
+        scopes.any(|scope| is_spread(before, scope) && !is_spread(after, scope))
+    })
 }
 
 /// Moves a host's container VMs in the simulation. Returns false if some have to wait.

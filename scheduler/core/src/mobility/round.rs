@@ -13,6 +13,7 @@ use super::violations::misplacement;
 use super::{group_move, later};
 use crate::fleet::{Fleet, datastores_of_vm, immovable};
 use crate::placement::failover_capacity::{FailoverCapacity, MemberSpec};
+use berth_model::mobility::Manner;
 use berth_model::mobility::{Cause, DiskMove, MigrationBlocker, MigrationReason, Move};
 use berth_model::system_vm::DRAIN_WAIT_MS;
 use berth_model::{
@@ -160,6 +161,26 @@ impl<'a> Round<'a> {
         self.search(id, reason, is_preferred, is_better)
     }
 
+    /// Plans the live migration of a task that spreads its service's replicas better. A task with companions
+    /// stays, because the penalty of a group does not count its members against each other.
+    pub fn spread(&mut self, id: ContainerId) -> MoveAttempt {
+        if self.searches_left == 0 {
+            return MoveAttempt::Deferred;
+        }
+        if !self.projected.is_crowded(id) {
+            return MoveAttempt::NotNeeded;
+        }
+        let is_better = |group: &MoveGroup, target: &MoveTarget| {
+            let now = group.penalty();
+            matches!(target.moves[..], [Move { manner: Manner::Live, .. }])
+                && group.ids().count() == 1
+                && target.penalty.spread < now.spread
+                && target.penalty.is_within(now)
+        };
+        let reason = MigrationReason::new(Cause::MoveBack, "its service prefers a wider spread");
+        self.search(id, reason, |round, host| round.is_settled(host.id), is_better)
+    }
+
     /// Plans a move back to the host that the container VM left for maintenance.
     pub fn move_back(&mut self, id: ContainerId, home: HostId) -> MoveAttempt {
         let cluster = self.fleet.host(home).map(|home| home.cluster);
@@ -182,10 +203,8 @@ impl<'a> Round<'a> {
         if self.host_of(id).is_none_or(|host| host == to) {
             return MoveAttempt::NotNeeded;
         }
-        let is_no_worse = |group: &MoveGroup, target: &MoveTarget| {
-            let now = group.penalty();
-            target.penalty.hosts <= now.hosts && target.penalty.all <= now.all
-        };
+        let is_no_worse =
+            |group: &MoveGroup, target: &MoveTarget| target.penalty.is_within(group.penalty());
         self.search(id, reason, |round, host| host.id == to && round.is_settled(to), is_no_worse)
     }
 
@@ -225,7 +244,7 @@ impl<'a> Round<'a> {
         let mut try_hosts = |hosts: &[&Host]| match group.targets_among(hosts.iter().copied(), None)
         {
             Ok(mut targets) => {
-                targets.retain(|it| it.penalty.hosts <= now.hosts && it.penalty.all <= now.all);
+                targets.retain(|it| it.penalty.is_within(now));
                 self.propose_best_target(&group, targets, reason.clone())
             }
             Err(rejection) => MoveAttempt::Stuck(rejection),

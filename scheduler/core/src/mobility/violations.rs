@@ -22,6 +22,8 @@ const PAUSE_MS: u64 = 3_000;
 pub(super) struct ViolationScan {
     broken: BTreeSet<ContainerId>,
     misplaced: BTreeSet<ContainerId>,
+    /// The tasks that are closer to other replicas than their service prefers.
+    crowded: BTreeSet<ContainerId>,
     /// Last container VM checked by the scan in progress.
     cursor: Option<ContainerId>,
     /// Raft index of the fleet when the latest scan started.
@@ -51,6 +53,9 @@ impl ViolationScan {
             if is_broken(fleet, id) {
                 self.broken.insert(id);
             }
+            if fleet.is_crowded(id) {
+                self.crowded.insert(id);
+            }
             if misplacement(fleet, id).is_some() {
                 self.misplaced.insert(id);
             }
@@ -63,6 +68,9 @@ impl ViolationScan {
         if self.broken.contains(&id) && !is_broken(fleet, id) {
             self.broken.remove(&id);
         }
+        if self.crowded.contains(&id) && !fleet.is_crowded(id) {
+            self.crowded.remove(&id);
+        }
         if self.misplaced.contains(&id) && misplacement(fleet, id).is_none() {
             self.misplaced.remove(&id);
         }
@@ -70,6 +78,10 @@ impl ViolationScan {
 
     pub fn broken(&self) -> Vec<ContainerId> {
         self.broken.iter().copied().collect()
+    }
+
+    pub fn crowded(&self) -> Vec<ContainerId> {
+        self.crowded.iter().copied().collect()
     }
 
     pub fn misplaced(&self) -> Vec<ContainerId> {

@@ -30,7 +30,7 @@ pub struct PlacementQuery<'a> {
     /// First eight bytes of the id of the container VM or reservation. Selects the host at which
     /// the restart planner starts to search for failover capacity.
     pub seed: u64,
-    /// The container VM is failing over, so it may use the cluster's failover capacity.
+    /// The work was admitted earlier, so it may use the cluster's failover capacity.
     pub recovers: bool,
     /// The cluster in which the container VM's host failed. That cluster's failover policy applies.
     pub lost_in: Option<ClusterId>,
@@ -112,7 +112,7 @@ impl<'a> PlacementQuery<'a> {
             None => PlacementQuery::create(endpoint, demand, labels, image),
             Some(datastore) => PlacementQuery::start(endpoint, demand, labels, image, datastore),
         };
-        let (recovers, lost_in) = (fleet.is_recovering(vm.id), fleet.lost_in(vm.id));
+        let (recovers, lost_in) = (fleet.is_admitted(vm), fleet.lost_in(vm.id));
         let anchor = fleet.anchor_of(vm);
         PlacementQuery { instead_of: vm.reservation, recovers, lost_in, anchor, ..query }
             .with_id(vm.id.as_bytes())

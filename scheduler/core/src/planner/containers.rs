@@ -246,6 +246,12 @@ impl Planner {
             if let Some(vm) = vm.filter(|vm| has_arrived(&before, fleet, vm)) {
                 self.requeue_triggers.note_victim(vm.spec.demand.priority);
             }
+            let admitted = |vm: &ContainerVm| vm.extension.admitted().is_some();
+            if vm.is_some()
+                && vm.is_some_and(admitted) != before.container(id).is_some_and(admitted)
+            {
+                self.unpark(id);
+            }
             match vm {
                 Some(vm) => self.consider(vm, now),
                 None => self.forget(id, &before),

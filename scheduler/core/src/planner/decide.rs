@@ -93,7 +93,12 @@ impl Planner {
             }
         }
         let index = self.index.as_mut()?;
-        let best = after_failures(index, query, vm).or_else(|| index.decide_at_home(query))?;
+        // Outside a failover, admitted work takes failover capacity only if nothing else is free.
+        let as_new = (query.recovers && query.lost_in.is_none())
+            .then_some(PlacementQuery { recovers: false, ..*query });
+        let best = after_failures(index, query, vm)
+            .or_else(|| index.decide_at_home(&as_new?))
+            .or_else(|| index.decide_at_home(query))?;
         let planned = draft.restart_target(&self.open, vm).filter(|host| *host != best.host);
         planned.and_then(|host| index.decide_among(query, |id| id == host)).or(Some(best))
     }

@@ -29,6 +29,7 @@ pub(super) struct VmClass {
     labels: BTreeMap<String, String>,
     reservation: Option<ReservationId>,
     lost_in: Option<ClusterId>,
+    is_admitted: bool,
     anchor: Anchor,
     has_unused_delta: bool,
 }
@@ -197,7 +198,8 @@ impl DraftPlan {
         vm: &ContainerVm,
     ) -> Option<HostId> {
         let fleet = Arc::clone(&self.fleet);
-        let cluster = fleet.cluster(fleet.lost_in(vm.id)?)?;
+        let cluster = fleet.lost_in(vm.id).or_else(|| Some(fleet.shut_down_on(vm)?.cluster));
+        let cluster = fleet.cluster(cluster?)?;
         if !FailoverCapacity::is_needed_for(&cluster.policy.admission) {
             return None;
         }
@@ -259,6 +261,7 @@ pub(super) fn class_of(fleet: &Fleet, vm: &ContainerVm) -> VmClass {
         labels: class_labels(fleet, vm),
         reservation: vm.reservation,
         lost_in: fleet.lost_in(vm.id),
+        is_admitted: fleet.is_admitted(vm),
         anchor: fleet.anchor_of(vm),
         has_unused_delta: fleet.has_unused_delta(vm),
     }

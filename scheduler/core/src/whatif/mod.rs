@@ -9,13 +9,14 @@
 mod capacity;
 mod dry_run;
 mod moves;
+pub mod protection;
 mod simulation;
 #[cfg(test)]
 mod tests;
 
 pub use capacity::{AfterLoss, Capacity, CapacityScope};
 pub use dry_run::{Trial, trial};
-pub use moves::{Move, MoveSubject, Moves};
+pub use moves::{Move, MoveSubject, Moves, Preview, preview};
 
 use crate::fleet::Fleet;
 use berth_model::{ClusterId, EndpointId, HostId, PlacementSpec};

@@ -44,8 +44,8 @@ pub struct Move {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MoveSubject {
     ContainerVm(ContainerId),
-    /// A reservation. Reservations are not moved, so the result shows where the reservation's
-    /// future container VM would be placed.
+    /// A reservation. If it does not move, as after a loss, the result shows where its future container
+    /// VM would be placed.
     Reservation(ReservationId),
 }
 
@@ -78,11 +78,42 @@ pub(super) fn lose(mut after: Simulation<'_>, hosts: &[HostId]) -> Moves {
 
 pub(super) fn drain(mut after: Simulation<'_>, hosts: &[HostId]) -> Moves {
     let fleet = &Arc::clone(&after.fleet);
+    hosts.iter().for_each(|host| after.command(CommandBody::DrainHost { host: *host }));
+    finish_drain(fleet, after, hosts).moves
+}
+
+/// The predicted result of a planned operation.
+pub struct Preview {
+    pub moves: Moves,
+    pub after: Arc<Fleet>,
+}
+
+/// Simulates a command that drains or shuts down `hosts`.
+pub fn preview(
+    fleet: &Arc<Fleet>,
+    command: CommandBody,
+    hosts: &[HostId],
+    is_cancelled: &dyn Fn() -> bool,
+) -> Result<Preview, Rejection> {
+    let mut after = Simulation::of(Arc::clone(fleet)).unless(is_cancelled);
+    after.apply(berth_model::EndpointId::SYSTEM, command)?;
+    Ok(finish_drain(fleet, after, hosts))
+}
+
+fn finish_drain(fleet: &Fleet, mut after: Simulation<'_>, hosts: &[HostId]) -> Preview {
     after.drain(hosts);
     let statuses =
         hosts.iter().filter_map(|host| drain_status(&after.fleet, *host, after.fleet.time()));
     let left: BTreeMap<ContainerId, Leaving> = statuses.flat_map(|status| status.left).collect();
     let obstacle = |vm: &ContainerVm, _| {
+        if after.fleet.is_frozen(vm.id) {
+            let why = if vm.task().is_some() {
+                "it stops, and its service replaces it"
+            } else {
+                "it stays stopped until its host is back"
+            };
+            return Some(Obstacle::Blocker(why.to_owned()));
+        }
         let Leaving::Held(rejection @ Rejection::Immovable { container, why }) =
             left.get(&vm.id)?
         else {
@@ -97,8 +128,21 @@ pub(super) fn drain(mut after: Simulation<'_>, hosts: &[HostId]) -> Moves {
         })
     };
     let mut moves = container_moves(fleet, &after.fleet, hosts, obstacle);
+    let last = Arc::clone(&after.fleet);
+    moves.extend(hosts.iter().flat_map(|host| fleet.reservations_on(*host)).filter_map(|held| {
+        let to = last.reservation(held.id).filter(|it| it.place != held.place)?.place.clone();
+        Some(Move {
+            subject: MoveSubject::Reservation(held.id),
+            from: held.place.host,
+            to: Ok(to),
+            blocker: None,
+        })
+    }));
     moves.extend(reservation_moves(after, hosts, false));
-    Moves { revision_index: fleet.index(), moves, suspended: BTreeSet::new() }
+    Preview {
+        moves: Moves { revision_index: fleet.index(), moves, suspended: BTreeSet::new() },
+        after: last,
+    }
 }
 
 /// Simulates the failovers from these hosts. Returns the clusters in which an operator would have to

@@ -119,10 +119,9 @@ impl<'a> Simulation<'a> {
     }
 
     /// Runs the simulated nodes, the placement planner and the migration planner until `hosts` are
-    /// empty or there is no more progress.
+    /// empty or there is no more progress. Their drain or shutdown must have begun.
     pub fn drain(&mut self, hosts: &[HostId]) {
         for host in hosts {
-            self.command(CommandBody::DrainHost { host: *host });
             self.changed.extend(self.fleet.placed_on(*host).map(|vm| vm.id));
         }
         let (mut mover, mut now, mut has_paused) = (Mover::default(), self.time, false);
@@ -135,6 +134,9 @@ impl<'a> Simulation<'a> {
             for proposal in mover.plan_drains(&self.fleet, now) {
                 self.changed.extend(proposal.moves.iter().map(|one| one.container));
                 is_busy |= self.apply(EndpointId::SYSTEM, proposal.command()).is_ok();
+            }
+            for command in mover.plan_reservations(&self.fleet, now) {
+                is_busy |= self.apply(EndpointId::SYSTEM, command).is_ok();
             }
             let is_empty = |host: &HostId| self.fleet.placed_on(*host).next().is_none();
             if !is_busy && (has_paused || hosts.iter().all(is_empty)) {

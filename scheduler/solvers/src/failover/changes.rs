@@ -88,12 +88,14 @@ impl Failover {
     /// member was added on host `home`.
     pub(super) fn member_added(&mut self, group: u32, home: u32) {
         let Some(bucket) = self.cluster.bucket(group, home) else { return };
-        let plans: Vec<u32> = self
-            .plans_with_members(group)
-            .into_iter()
-            .filter(|(plan, _)| self.overfills(*plan, group, bucket))
-            .map(|(plan, _)| plan)
-            .collect();
+        if self.plans_made == 0 {
+            return;
+        }
+        let mut plans: Vec<u32> =
+            self.plans_with_members(group).into_iter().map(|(plan, _)| plan).collect();
+        plans.sort_unstable();
+        plans.dedup();
+        plans.retain(|plan| self.overfills(*plan, group, bucket));
         for plan in plans {
             self.mark(plan);
         }
@@ -147,11 +149,12 @@ impl Failover {
             let scope = self.cluster.scope(group);
             let target = cached.step.target;
             let within = target != NOWHERE && scope.bucket(target) == Some(bucket);
-            added += u32::from(within);
-            lost += u32::from(scope.bucket(placed.home) == Some(bucket));
+            let amount = self.cluster.group(group).amount(placed.vm.class);
+            added += amount * i64::from(within);
+            lost += amount * i64::from(scope.bucket(placed.home) == Some(bucket));
         }
         let group = self.cluster.group(group);
-        added > 0 && group.count(bucket) + added > group.limit + lost
+        added > 0 && group.count(bucket) + added > group.limit_in(bucket) + lost
     }
 
     /// Returns whether the VM of a restart plan's step would fit on the host at `position`, which

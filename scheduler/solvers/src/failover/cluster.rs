@@ -206,7 +206,7 @@ impl Cluster {
         for group in &vm.groups {
             let bucket = self.bucket(*group, home);
             if let Some(group) = self.groups[*group as usize].as_mut() {
-                group.add_member(handle, bucket);
+                group.add_member(handle, vm.class, bucket);
             }
         }
         let entry = self.ring.entry(vm.hash);
@@ -236,7 +236,7 @@ impl Cluster {
         for group in &vm.groups {
             let bucket = self.bucket(*group, home);
             if let Some(group) = self.groups[*group as usize].as_mut() {
-                group.remove_member(handle, bucket);
+                group.remove_member(handle, vm.class, bucket);
             }
         }
         Some((vm, self.ring.slot(home)))
@@ -278,6 +278,10 @@ impl Cluster {
 
     pub(super) fn group(&self, group: u32) -> &AntiAffinityGroup {
         at(&self.groups, group).expect("VMs name only groups that are set")
+    }
+
+    pub(super) fn group_mut(&mut self, group: u32) -> &mut AntiAffinityGroup {
+        self.groups[group as usize].as_mut().expect("the group is set")
     }
 
     pub(super) fn scope(&self, group: u32) -> &Scope {

@@ -71,51 +71,67 @@ impl Scope {
     }
 }
 
-/// A set of VMs, of which at most `limit` may run in one bucket of `scope`.
+/// A set of VMs, of which at most `limit` may run in one bucket of `scope`. The users of a countable
+/// resource are such a group too, with a limit for each bucket and an amount for each member.
 #[derive(Clone, Debug)]
 pub(super) struct AntiAffinityGroup {
     pub(super) scope: u32,
     pub(super) limit: u32,
+    /// The units of a countable resource in each bucket. Empty for a rule.
+    pub(super) supply: BTreeMap<u32, i64>,
+    /// The units that a member of each class takes. The default is one.
+    pub(super) amounts: BTreeMap<u32, i64>,
     /// Handles of the member VMs, sorted in ascending order.
     members: Vec<u32>,
     /// Number of the group's VMs in each bucket (such as a host or rack), as (bucket, count) pairs
     /// sorted by bucket. Empty buckets are omitted.
-    counts: Vec<(u32, u32)>,
+    counts: Vec<(u32, i64)>,
 }
 
 impl AntiAffinityGroup {
     pub(super) fn new(scope: u32, limit: u32) -> Self {
-        Self { scope, limit, members: Vec::new(), counts: Vec::new() }
+        let (supply, amounts) = Default::default();
+        Self { scope, limit, supply, amounts, members: Vec::new(), counts: Vec::new() }
+    }
+
+    pub(super) fn limit_in(&self, bucket: u32) -> i64 {
+        self.supply.get(&bucket).copied().unwrap_or(self.limit.into())
+    }
+
+    pub(super) fn amount(&self, class: u32) -> i64 {
+        self.amounts.get(&class).copied().unwrap_or(1)
     }
 
     pub(super) fn members(&self) -> &[u32] {
         &self.members
     }
 
-    pub(super) fn count(&self, bucket: u32) -> u32 {
+    pub(super) fn count(&self, bucket: u32) -> i64 {
         self.counts
             .binary_search_by_key(&bucket, |(bucket, _)| *bucket)
             .map_or(0, |at| self.counts[at].1)
     }
 
-    pub(super) fn add_member(&mut self, vm: u32, bucket: Option<u32>) {
+    pub(super) fn add_member(&mut self, vm: u32, class: u32, bucket: Option<u32>) {
+        let amount = self.amount(class);
         if let Err(at) = self.members.binary_search(&vm) {
             self.members.insert(at, vm);
         }
         let Some(bucket) = bucket else { return };
         match self.counts.binary_search_by_key(&bucket, |(bucket, _)| *bucket) {
-            Ok(at) => self.counts[at].1 += 1,
-            Err(at) => self.counts.insert(at, (bucket, 1)),
+            Ok(at) => self.counts[at].1 += amount,
+            Err(at) => self.counts.insert(at, (bucket, amount)),
         }
     }
 
-    pub(super) fn remove_member(&mut self, vm: u32, bucket: Option<u32>) {
+    pub(super) fn remove_member(&mut self, vm: u32, class: u32, bucket: Option<u32>) {
+        let amount = self.amount(class);
         if let Ok(at) = self.members.binary_search(&vm) {
             self.members.remove(at);
         }
         let Some(bucket) = bucket else { return };
         if let Ok(at) = self.counts.binary_search_by_key(&bucket, |(bucket, _)| *bucket) {
-            self.counts[at].1 -= 1;
+            self.counts[at].1 -= amount;
             if self.counts[at].1 == 0 {
                 self.counts.remove(at);
             }

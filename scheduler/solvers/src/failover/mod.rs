@@ -48,9 +48,11 @@
 //! First fit decreasing: Johnson, "Near-optimal bin packing algorithms", 1973. Stabbing queries by
 //! canonical nodes: Bentley, "Solutions to Klee's rectangle problems", 1977.
 
+mod amounts;
 mod capacity;
 mod changes;
 mod cluster;
+mod comparison;
 mod dedicated;
 mod group;
 mod pairs;
@@ -67,6 +69,7 @@ use std::collections::BTreeMap;
 
 pub use capacity::CpuMemory;
 pub use cluster::{ANY_HOST, Cluster, Host, Vm};
+pub use comparison::Stranded;
 pub use dedicated::Dedicated;
 pub use percentage::Percentage;
 pub use shortfall::{Dimension, Shortfall};
@@ -447,6 +450,10 @@ impl Failover {
         let steps = self.cluster.steps(&positions, &mut self.scratch);
         let unplaced: Vec<Handle> =
             steps.iter().filter(|step| step.target == NOWHERE).map(|step| step.vm).collect();
+        self.shortfall_of(&positions, &unplaced)
+    }
+
+    fn shortfall_of(&self, positions: &[u32], unplaced: &[Handle]) -> Shortfall {
         let first = *unplaced.first().expect("an uncovered loss has an unplaced VM");
         let needs = |vm: Handle| self.cluster.expect_placed(vm).vm.demand;
         let slot = |position: &u32| self.cluster.ring.slot(*position);

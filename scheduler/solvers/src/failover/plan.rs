@@ -74,7 +74,8 @@ impl Scratch {
     ) {
         for group in &placed.vm.groups {
             if let Some(bucket) = cluster.bucket(*group, position) {
-                *self.counts.entry((*group, bucket)).or_default() += by;
+                *self.counts.entry((*group, bucket)).or_default() +=
+                    by * cluster.group(*group).amount(placed.vm.class);
             }
         }
     }
@@ -148,11 +149,23 @@ impl Cluster {
     fn accepts(&self, position: u32, placed: &PlacedVm, scratch: &Scratch) -> bool {
         let Some(free) = self.free(position) else { return false };
         free.covers(scratch.load[position as usize].plus(placed.vm.demand))
-            && placed.vm.groups.iter().all(|group| {
-                let Some(bucket) = self.bucket(*group, position) else { return false };
-                let delta = scratch.counts.get(&(*group, bucket)).copied().unwrap_or(0);
-                let anti_affinity = self.group(*group);
-                i64::from(anti_affinity.count(bucket)) + delta < i64::from(anti_affinity.limit)
-            })
+            && placed
+                .vm
+                .groups
+                .iter()
+                .all(|group| self.has_room_in(*group, position, placed, scratch))
+    }
+
+    pub(super) fn has_room_in(
+        &self,
+        group: u32,
+        position: u32,
+        placed: &PlacedVm,
+        scratch: &Scratch,
+    ) -> bool {
+        let Some(bucket) = self.bucket(group, position) else { return false };
+        let planned = scratch.counts.get(&(group, bucket)).copied().unwrap_or(0);
+        let group = self.group(group);
+        group.count(bucket) + planned + group.amount(placed.vm.class) <= group.limit_in(bucket)
     }
 }

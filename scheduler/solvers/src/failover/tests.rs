@@ -30,11 +30,10 @@ fn plain(cluster: &Cluster, lost: &[Slot]) -> Vec<(Handle, Option<Slot>)> {
             !lost.contains(at)
                 && free.covers(load)
                 && cluster.allowed(placed.vm.class).is_none_or(|hosts| hosts.contains(*at))
-                && placed
-                    .vm
-                    .groups
-                    .iter()
-                    .all(|group| room_in_group(cluster, &lost, &done, *group, *at))
+                && placed.vm.groups.iter().all(|group| {
+                    room_in_group(cluster, &lost, &done, *group, *at)
+                        >= cluster.group(*group).amount(placed.vm.class)
+                })
         });
         done.push((handle, target));
     }
@@ -47,7 +46,7 @@ fn room_in_group(
     done: &[(Handle, Option<u32>)],
     group: u32,
     at: u32,
-) -> bool {
+) -> i64 {
     let bucket = cluster.bucket(group, at);
     let member = |vm: &cluster::PlacedVm| vm.vm.groups.contains(&group);
     let run = cluster.handles().filter(|(_, other)| {
@@ -57,7 +56,9 @@ fn room_in_group(
         member(cluster.expect_placed(*vm))
             && target.is_some_and(|to| cluster.bucket(group, to) == bucket)
     });
-    bucket.is_some() && run.count() + restarted.count() < cluster.group(group).limit as usize
+    let members = run.map(|(_, it)| it).chain(restarted.map(|(vm, _)| cluster.expect_placed(*vm)));
+    let used: i64 = members.map(|it| cluster.group(group).amount(it.vm.class)).sum();
+    bucket.map_or(0, |bucket| cluster.group(group).limit_in(bucket) - used)
 }
 
 /// Returns every combination of lost hosts that `failover` must tolerate in `cluster`.
@@ -117,6 +118,25 @@ fn check_plans(failover: &mut Failover) {
     }
 }
 
+/// Asserts that a placement passes if it strands no further VM, and fails if it strands a VM without rules.
+fn check_comparison(failover: &mut Failover, after: &Cluster, handle: Handle, vm: &Vm, slot: Slot) {
+    let stranded = |cluster: &Cluster, lost: &[Slot]| -> Vec<Handle> {
+        plain(cluster, lost).into_iter().filter(|(_, to)| to.is_none()).map(|(vm, _)| vm).collect()
+    };
+    let (mut further, mut earlier) = (Vec::new(), Vec::new());
+    for lost in losses(after, failover) {
+        let before = stranded(failover.cluster(), &lost);
+        further.extend(stranded(after, &lost).into_iter().filter(|vm| !before.contains(vm)));
+        earlier.extend(before);
+    }
+    let is_harmed =
+        |vm: &Handle| !earlier.contains(vm) && after.expect_placed(*vm).vm.groups.is_empty();
+    match failover.would_not_worsen(handle, vm, slot) {
+        Ok(()) => assert!(!further.iter().any(is_harmed), "{further:?}"),
+        Err(shortfall) => assert!(!further.is_empty(), "{shortfall}"),
+    }
+}
+
 #[derive(Clone, Debug)]
 enum Operation {
     Place {
@@ -157,10 +177,16 @@ enum Operation {
         group: u32,
         limit: u32,
     },
+    Supply {
+        slot: Slot,
+        units: u64,
+    },
     Settle,
 }
 
 const GROUPS: u32 = 4;
+/// The group of a countable resource.
+const GPUS: u32 = GROUPS;
 
 fn amounts(max: u64) -> impl Strategy<Value = CpuMemory> {
     (0..=max, 0..=max).prop_map(|(cpu, memory)| CpuMemory::new(cpu, memory))
@@ -172,6 +198,7 @@ fn vm() -> impl Strategy<Value = Vm> {
         3 => Just(vec![]),
         2 => (0..GROUPS).prop_map(|group| vec![group]),
         1 => Just(vec![0, 2]),
+        2 => Just(vec![GPUS]),
     ];
     (amounts(4), 0i16..2, any::<u64>(), class, groups).prop_map(
         |(demand, priority, hash, class, groups)| Vm {
@@ -198,6 +225,7 @@ fn operation(hosts: u32) -> impl Strategy<Value = Operation> {
         1 => (slot, any::<bool>()).prop_map(|(slot, counted)| Operation::Count { slot, counted }),
         1 => (0u32..2, any::<u32>()).prop_map(|(class, mask)| Operation::Class { class, mask }),
         1 => (0..GROUPS, 0u32..4).prop_map(|(group, limit)| Operation::Limit { group, limit }),
+        1 => (0..hosts, 0u64..5).prop_map(|(slot, units)| Operation::Supply { slot, units }),
         8 => Just(Operation::Settle),
     ]
 }
@@ -224,6 +252,9 @@ fn cluster_with(hosts: u32, standby: u32, new: impl Fn(&[Host]) -> Failover) -> 
     for group in 0..GROUPS {
         failover.set_group(group, group % 2, 1 + group / 2);
     }
+    failover.set_group(GPUS, 0, 0);
+    failover.set_amount(GPUS, 0, 2);
+    (0..hosts.len() as u32).for_each(|slot| failover.set_supply(GPUS, slot, u64::from(slot % 4)));
     failover.set_class(0, |slot| slot % 2 == 0);
     failover.set_class(1, |slot| slot < 4);
     failover
@@ -243,6 +274,7 @@ fn run(failover: &mut Failover, operations: Vec<Operation>) {
                 let handle = *vacant.last().expect("fewer operations than handles");
                 let mut after = failover.cluster().clone();
                 after.place(handle, vm.clone(), slot);
+                check_comparison(failover, &after, handle, &vm, slot);
                 let answer = failover.would_hold(handle, &vm, slot);
                 assert_eq!(answer.is_ok(), covered(&after, failover), "{answer:?}");
                 if let Err(Shortfall::Loss { lost, vms, vm, .. }) = &answer {
@@ -284,6 +316,7 @@ fn run(failover: &mut Failover, operations: Vec<Operation>) {
                 failover.set_class(class, |slot| mask >> slot & 1 == 1);
             }
             Operation::Limit { group, limit } => failover.set_group(group, group % 2, limit),
+            Operation::Supply { slot, units } => failover.set_supply(GPUS, slot, units),
             Operation::Settle => check_plans(failover),
         }
     }
@@ -334,6 +367,7 @@ fn wrap_slots(operations: Vec<Operation>, hosts: u32) -> Vec<Operation> {
             Operation::Receive { slot: slot % hosts, receives }
         }
         Operation::Count { slot, counted } => Operation::Count { slot: slot % hosts, counted },
+        Operation::Supply { slot, units } => Operation::Supply { slot: slot % hosts, units },
         Operation::Remove { .. }
         | Operation::Relabel { .. }
         | Operation::Class { .. }

@@ -172,6 +172,11 @@ impl Cell {
             host_groups::run_tool(self)?;
             let steps = self.mover.plan_rolling(&self.fleet, Timestamp(self.now));
             host_groups::advance(self, steps)?;
+            for command in self.mover.plan_reservations(&self.fleet, Timestamp(self.now)) {
+                let rejected =
+                    |why| format!("agreement: apply rejects the move of a reservation: {why}");
+                self.apply(command)?.map_err(rejected)?;
+            }
             let moves =
                 self.mover.plan_storage(&self.fleet, &Usage::default(), Timestamp(self.now));
             host_groups::balance_storage(self, moves)?;

@@ -8,7 +8,7 @@ use berth_wire::planted::{self, Bug};
 use std::collections::BTreeSet;
 
 /// Each injected bug, with the prefix of the violation that it must cause.
-const PLANTED: [(Bug, &str); 9] = [
+const PLANTED: [(Bug, &str); 10] = [
     (Bug::FailoverStaysHome, "progress"),
     (Bug::HomeClusterPinned, "agreement"),
     (Bug::WhatIfIgnoresPolicy, "prediction"),
@@ -18,10 +18,11 @@ const PLANTED: [(Bug, &str); 9] = [
     (Bug::MinimumUnchecked, "minimum"),
     (Bug::TaskNotReplaced, "convergence"),
     (Bug::BackupTrusted, "restore"),
+    (Bug::RiskIgnoresCapacity, "protection"),
 ];
 /// Maximum number of seeds tried before an injected bug counts as missed.
 const SEEDS_MAX: u64 = 3000;
-const CHECKS: usize = 27;
+const CHECKS: usize = 28;
 
 #[test]
 fn swarm_seeds_pass_and_cover_every_pair_of_placement_features() {

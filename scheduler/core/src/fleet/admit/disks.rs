@@ -52,7 +52,25 @@ impl Fleet {
         host: &Host,
         request: &AdmissionRequest<'_>,
     ) -> Result<DiskAssignment, PlacementRefusal> {
+        self.choose_disks_sharing(host, request, |_| false)
+    }
+
+    /// Like [`Self::choose_disks`], but a disk whose position `was_shared` gets a shared datastore if the host
+    /// has a suitable one. If that is full, the host is refused.
+    pub(in crate::fleet) fn choose_disks_sharing(
+        &self,
+        host: &Host,
+        request: &AdmissionRequest<'_>,
+        was_shared: impl Fn(Option<usize>) -> bool,
+    ) -> Result<DiskAssignment, PlacementRefusal> {
         let mut parts = self.new_disks_for(host, request)?;
+        let is_shared = |id: &DatastoreId| self.datastore(*id).is_some_and(|it| it.hosts.len() > 1);
+        for part in parts
+            .iter_mut()
+            .filter(|it| was_shared(it.position) && it.candidates.iter().any(is_shared))
+        {
+            part.candidates.retain(is_shared);
+        }
         if let Some(together) = self.disks_together(request).filter(|_| parts.len() > 1) {
             return self.assign_to_one_datastore(host, &parts, request).ok_or_else(|| {
                 PlacementRefusal::RuleBroken {

@@ -10,6 +10,7 @@
 //! VMs of a lost host could restart: only the cheap parts of the cluster's admission policy are
 //! checked here.
 
+mod admitted;
 mod capacity;
 mod demand;
 mod disks;
@@ -45,7 +46,7 @@ pub struct AdmissionRequest<'a> {
     /// capacity.
     pub numa: Option<NumaNodes>,
     pub load: LoadBasis,
-    /// The VM is restarting after a host failure, so it may use the cluster's failover capacity.
+    /// The work was admitted earlier, so it may use the cluster's failover capacity.
     pub recovers: bool,
     /// The VM's current host, if this is a migration. A placement rule that the VM already violates
     /// on that host allows any target host that does not make the violation worse.
@@ -388,11 +389,13 @@ fn admission(
     }
 }
 
-/// Returns whether the request is a migration from an available host of `host`'s own cluster. Such
-/// a migration does not change the total load on the cluster's available hosts.
+/// Returns whether the request is a migration within `host`'s cluster, which adds no demand. Below feature
+/// level 15, the source must be available.
 fn stays_in_cluster(fleet: &Fleet, host: &Host, request: &AdmissionRequest<'_>) -> bool {
     let source = request.origin.and_then(|origin| fleet.host(origin.host));
-    source.is_some_and(|it| it.cluster == host.cluster && !is_silent(it) && !it.maintenance)
+    source.is_some_and(|it| {
+        it.cluster == host.cluster && (fleet.has_safeguards() || !is_silent(it) && !it.maintenance)
+    })
 }
 
 /// Returns the dedicated failover hosts that an admission policy lists, even if a host failure has

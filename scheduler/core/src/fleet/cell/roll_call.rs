@@ -117,6 +117,7 @@ impl Fleet {
             | CommandBody::FoundCell { .. }
             | CommandBody::Secret(_)
             | CommandBody::Recovery(_)
+            | CommandBody::Protection(_)
             | CommandBody::CreateCluster { .. }
             | CommandBody::CreateEndpoint { .. }
             | CommandBody::HostSeen { .. }

@@ -46,6 +46,20 @@ impl Fleet {
         Ok(Change::PolicySet { cluster: id })
     }
 
+    /// Keeps the host in maintenance after the cluster's drain. Returns whether that is a change.
+    pub(super) fn keep_after_cluster_drain(
+        &mut self,
+        at: ApplyContext,
+        id: ClusterId,
+        host: HostId,
+    ) -> bool {
+        let Some(mut drain) = self.cluster(id).and_then(|it| it.drain.clone()) else {
+            return false;
+        };
+        drain.keep_maintenance.insert(host)
+            && self.change_cluster(at, id, ChangedPart::Drain, |it| it.drain = Some(drain)).is_ok()
+    }
+
     pub(in crate::fleet) fn undrain_cluster(&mut self, at: ApplyContext, id: ClusterId) -> Answer {
         let cluster = self.cluster(id).ok_or_else(|| Rejection::NoSuchCluster(id.to_string()))?;
         let Some(drain) = cluster.drain.clone() else { return Ok(Change::Nothing) };

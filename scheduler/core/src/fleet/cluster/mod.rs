@@ -12,6 +12,7 @@ pub(super) mod drain;
 pub(super) mod host_groups;
 pub(super) mod hosts;
 pub(super) mod loads;
+mod maintenance;
 pub(super) mod placement_conflicts;
 pub(super) mod rolling;
 pub(super) mod scope;

@@ -80,12 +80,7 @@ impl Fleet {
     }
 
     /// Whether a container VM that ran in the cluster `home` may fail over to the cluster `to`.
-    pub(in crate::fleet) fn may_fail_over(
-        &self,
-        vm: &ContainerVm,
-        home: ClusterId,
-        to: ClusterId,
-    ) -> bool {
+    pub(crate) fn may_fail_over(&self, vm: &ContainerVm, home: ClusterId, to: ClusterId) -> bool {
         let others = self.cluster(home).and_then(|home| home.failover_clusters.as_ref());
         self.feature_level < FeatureLevel::TENANTS
             || self.allows_cluster(vm.endpoint(), to)

@@ -170,7 +170,7 @@ impl Fleet {
         }
         let matched = self.matched(vm.endpoint(), vm.labels());
         let matched = self.with_failover_scope(matched, self.lost_in(id));
-        let held = self.claimed(vm);
+        let (held, recovers) = (self.claimed(vm), self.is_admitted(vm));
         let takeover =
             held.filter(|held| held.place.host == host && self.is_takeover(held, &vm.spec.demand));
         let (matched, is_allocated) = match takeover {
@@ -186,7 +186,7 @@ impl Fleet {
         let demand = &vm.spec.demand;
         let request = AdmissionRequest {
             numa,
-            recovers: self.is_recovering(id),
+            recovers,
             anchor: self.anchor_of(vm),
             ..AdmissionRequest::start(demand, self.image_datastores(vm), datastore)
                 .by(vm.endpoint(), &matched)

@@ -118,7 +118,7 @@ impl Fleet {
         &self.indexes.services
     }
 
-    pub(super) fn tasks_in_slot(
+    pub(in crate::fleet) fn tasks_in_slot(
         &self,
         service: ServiceId,
         slot: u32,

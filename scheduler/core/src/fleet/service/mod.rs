@@ -312,6 +312,7 @@ impl Fleet {
     }
 
     fn put_service(&mut self, service: Service) {
+        self.limit_admitted_slots(service.id, service.spec.replicas);
         self.take_service(service.id);
         self.hash.add(hash::auxiliary_entry(&service));
         let service = Arc::new(service);

@@ -110,9 +110,9 @@ fn hosts_at_once_are_limited_by_the_limit_capacity_failover_capacity_and_rules()
         assert_eq!((world.hosts().len(), world.in_maintenance()), (8, Vec::new()));
     };
     check(3, 3, |_| {});
-    check(6, 10, |_| {});
+    check(5, 10, |_| {});
     check(5, 10, |world| world.tolerate(Admission::HostFailures { count: 1 }));
-    check(4, 10, |world| {
+    check(3, 10, |world| {
         world.apply(rule(1, "app=web", RuleKind::AtMost { scope: Scope::Host, count: 2 }))
     });
 }
@@ -291,4 +291,29 @@ fn maintenance_survives_a_snapshot_skips_a_removed_host_and_is_stopped_by_a_rest
     world.cell.fleet.start_new_incarnation(world.cell.index, Incarnation(9));
     world.cell.fleet.check_invariants().unwrap();
     assert_eq!(world.state().0, RollingState::Stopped);
+}
+
+#[test]
+fn maintenance_of_an_operator_outlasts_a_turn_a_cluster_drain_and_a_reboot() {
+    for close in [maintenance(1, true), drain(1)] {
+        let mut world = World::new(2, &[]);
+        world.start(OPTIONS);
+        world.roll(2);
+        world.apply(close.clone());
+        world.work();
+        assert_eq!((world.state().0, world.in_maintenance()), (RollingState::Done, vec![1]));
+
+        let mut world = World::new(2, &[]);
+        world.apply(CommandBody::DrainCluster { cluster: CLUSTER, to: None, move_pinned: false });
+        world.apply(close.clone());
+        world.apply(CommandBody::UndrainCluster { cluster: CLUSTER });
+        assert_eq!(world.in_maintenance(), [1]);
+
+        let mut world = World::new(2, &[]);
+        world.apply(CommandBody::ShutDownHost { host: host_id(1), reboot: true, policy: None });
+        world.apply(close);
+        world.cell.silence(1);
+        world.cell.host(1, Cell::mobile_facts(1));
+        assert_eq!(world.in_maintenance(), [1]);
+    }
 }

@@ -4,16 +4,15 @@
 //! There is one [`ClusterTracker`] for each cluster whose policy reserves capacity for restarts
 //! (host or domain failures, failover hosts or slots). Hosts are numbered in host order, so admission control
 //! checks the same plan that a restart would use. A plan considers these properties of a container
-//! VM or reservation: CPU and memory, priority, the hosts that reach its disks and networks and
-//! have its labels, required rules that separate or limit a count, and required host rules.
+//! VM or reservation: CPU, memory, countable resources, priority, the hosts that reach its disks and
+//! networks and have its labels, and the required rules `hosts`, `apart`, `at-most` and `together host`.
 //!
-//! Guarantees: a placement is admitted exactly when the cluster's restart plan, including the new
-//! member, places everything after each loss that the policy covers. With slots, it is admitted
-//! when the reserved slots stay free.
+//! Guarantees: a placement is admitted exactly when no loss that the policy covers would strand a further
+//! member for lack of capacity. With slots, it is admitted when the reserved slots stay free.
 //!
 //! Does not: plan restarts for members that are pinned to their host (also by a volume) or being
-//! removed. They only use capacity. It also ignores other kinds of rules, countable resources and
-//! NUMA nodes: a restart that violates one of these is refused when it is placed.
+//! removed. They only use capacity. It also ignores other rules, memory reservations and NUMA nodes.
+//! `whatif::protection` finds the container VMs that these would keep down.
 
 mod subject;
 mod tracker;
@@ -25,7 +24,7 @@ use berth_model::cluster::Admission;
 use berth_model::{
     Cluster, ClusterId, ContainerId, Host, HostId, PlacementRefusal, Resources, Scope, Victim,
 };
-use berth_scheduler_solvers::failover::{Handle, Slot};
+use berth_scheduler_solvers::failover::{Failover, Handle, Slot};
 use std::collections::{BTreeMap, BTreeSet};
 use tracker::ClusterTracker;
 
@@ -142,6 +141,27 @@ pub fn check(fleet: &Fleet, cluster: &Cluster) -> Result<(), PlacementRefusal> {
     }
 }
 
+/// Checks that a planned change strands no further member in a loss that the cluster's policy covers. Without a
+/// policy, that is the loss of one host.
+pub(crate) fn check_change(
+    before: &Fleet,
+    after: &Fleet,
+    cluster: &Cluster,
+) -> Result<(), PlacementRefusal> {
+    if matches!(cluster.policy.admission, Admission::Percentage { .. }) {
+        return check(after, cluster);
+    }
+    let mut tracker = ClusterTracker::new(after, cluster);
+    tracker.check_with(after, Failover::holds).or_else(|refusal| {
+        let stranded = tracker.stranded().zip(ClusterTracker::new(before, cluster).stranded());
+        if stranded.is_some_and(|(now, earlier)| now.is_subset(&earlier)) {
+            Ok(())
+        } else {
+            Err(refusal)
+        }
+    })
+}
+
 /// Returns the cluster's hosts, grouped by their fault domain at `level`. A host without that level
 /// is a group of its own.
 pub fn domains_of(fleet: &Fleet, cluster: ClusterId, level: &str) -> Vec<Vec<HostId>> {
@@ -171,7 +191,7 @@ pub fn restart_plan(
 }
 
 /// Returns the target host that the cluster's restart plan assigns to each container VM that awaits
-/// failover. Admission control has checked that this plan fits, so the planner follows it. Empty if
+/// failover, or whose host shuts down. Admission control has checked that this plan fits, so the planner follows it. Empty if
 /// the cluster's admission policy uses no restart plan.
 ///
 /// The plan is a first fit, so the targets of the remaining VMs stay the same as the restarts are
@@ -186,10 +206,13 @@ pub fn restart_targets(fleet: &Fleet, cluster: &Cluster) -> BTreeMap<ContainerId
         return BTreeMap::new();
     }
     let silent = fleet.silences().filter(|incident| incident.cluster == cluster.id);
-    let lost: Vec<HostId> = silent.map(|incident| incident.host).collect();
+    let mut lost: Vec<HostId> = silent.map(|incident| incident.host).collect();
+    lost.extend(fleet.hosts_of(cluster.id).map(|it| it.id).filter(|id| fleet.is_handing_over(*id)));
     let mut tracker = ClusterTracker::new(fleet, cluster);
-    for vm in fleet.recovering().filter(|vm| vm.state.charged().is_none()) {
+    let recovering = fleet.recovering().filter(|vm| vm.state.charged().is_none());
+    for vm in recovering.chain(fleet.unplaced().filter(|vm| !fleet.is_recovering(vm.id))) {
         let home = fleet.casualty(vm.id).map(|(incident, _)| incident.host);
+        let home = home.or_else(|| Some(fleet.shut_down_on(vm)?.id));
         if let Some(host) = home.filter(|id| lost.contains(id)).and_then(|id| fleet.host(id)) {
             let member = MemberSpec::with_charge(vm, vm.spec.demand.charge(host.facts.vm_overhead));
             tracker.take(fleet, host, MemberKey::Placed(Victim::ContainerVm(vm.id)), &member);

@@ -1,6 +1,8 @@
 //! Tracks one cluster's hosts and members for the restart planner, which identifies them by dense
-//! numbers. `numbering` assigns the numbers.
+//! numbers. `numbering` assigns the numbers, and `admission` has the checks.
 
+mod admission;
+mod bundles;
 mod numbering;
 
 use super::MemberSlots;
@@ -10,12 +12,9 @@ use crate::fleet::rules::GroupKey;
 use crate::placement::score::host_order;
 use berth_model::cluster::{Admission, Cluster};
 use berth_model::placement::reservation::Victim;
-use berth_model::{
-    Bytes, Host, HostId, HostState, MilliCpus, PlacementRefusal, Reservation, ReservationId, Scope,
-};
+use berth_model::{Host, HostId, HostState, Reservation, ReservationId, Scope};
 use berth_scheduler_solvers::failover::{
-    CpuMemory, Dedicated, Failover, Handle, Host as Seen, Shortfall, Slot, SlotPolicy, SlotSize,
-    Tolerance,
+    CpuMemory, Dedicated, Failover, Handle, Host as Seen, Slot, SlotPolicy, SlotSize, Tolerance,
 };
 use numbering::RestartClass;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,6 +25,16 @@ enum AdmissionModel {
     Failures(Box<Failover>),
     Dedicated(Box<Dedicated>),
     Slots(SlotPolicy),
+}
+
+impl AdmissionModel {
+    fn planner(&mut self) -> Option<&mut Failover> {
+        match self {
+            AdmissionModel::Failures(failover) => Some(failover),
+            AdmissionModel::Dedicated(dedicated) => Some(dedicated.failover()),
+            AdmissionModel::Slots(_) => None,
+        }
+    }
 }
 
 /// The failover capacity of one cluster.
@@ -44,6 +53,11 @@ pub(super) struct ClusterTracker {
     classes: BTreeMap<RestartClass, u32>,
     scopes: BTreeMap<Scope, u32>,
     groups: BTreeMap<(GroupKey, u32), u32>,
+    /// The restart planner's group for each countable resource.
+    resources: BTreeMap<String, u32>,
+    /// The countable resources of the members that cannot restart on another host.
+    bound_resources: BTreeMap<MemberKey, BTreeMap<String, u64>>,
+    bundles: bundles::Bundles,
     free: Vec<Handle>,
     next: Handle,
 }
@@ -113,6 +127,9 @@ impl ClusterTracker {
             classes: BTreeMap::new(),
             scopes: BTreeMap::new(),
             groups: BTreeMap::new(),
+            resources: BTreeMap::new(),
+            bound_resources: BTreeMap::new(),
+            bundles: bundles::Bundles::default(),
             free: Vec::new(),
             next: 0,
         };
@@ -178,7 +195,9 @@ impl ClusterTracker {
             }
         }
         for (key, newcomer) in here {
-            if !self.members.contains_key(&key) {
+            // A migrated VM may still be tracked on its source.
+            if !self.on_host.get(&host.id).is_some_and(|keys| keys.contains(&key)) {
+                self.leave(key);
                 self.take(fleet, host, key, &newcomer);
             }
         }
@@ -208,6 +227,7 @@ impl ClusterTracker {
         let Some(slot) = self.slots.get(&host.id).copied() else { return };
         let bound = self.bound.get(&host.id).copied().unwrap_or_default();
         let planner_host = failover_host(fleet, host, bound);
+        self.set_supplies(host, slot);
         match &mut self.model {
             AdmissionModel::Failures(failover) => {
                 if failover.cluster().host(slot) != planner_host {
@@ -221,91 +241,35 @@ impl ClusterTracker {
         }
     }
 
-    pub fn admit(
-        &mut self,
-        fleet: &Fleet,
-        host: &Host,
-        newcomer: &MemberSpec<'_>,
-    ) -> Result<(), PlacementRefusal> {
-        let Some(slot) = self.slots.get(&host.id).copied() else { return Ok(()) };
-        if newcomer.is_bound(fleet) {
-            return self.admit_bound(fleet, host, slot, newcomer.room());
-        }
-        let handle = self.free.last().copied().unwrap_or(self.next);
-        let vm = self.vm(fleet, newcomer);
-        let outcome = match &mut self.model {
-            AdmissionModel::Failures(failover) => failover.would_hold(handle, &vm, slot),
-            AdmissionModel::Dedicated(dedicated) => dedicated.would_hold(handle, &vm, slot),
-            AdmissionModel::Slots(policy) => policy.would_hold(vm.demand),
-        };
-        outcome.map_err(|shortfall| self.refusal(fleet, &shortfall))
-    }
-
-    /// Checks that every loss that the policy covers is survivable now.
-    pub fn check(&mut self, fleet: &Fleet) -> Result<(), PlacementRefusal> {
-        let outcome = match &mut self.model {
-            AdmissionModel::Failures(failover) => failover.holds(),
-            AdmissionModel::Dedicated(dedicated) => dedicated.failover().holds(),
-            AdmissionModel::Slots(policy) => policy.holds(),
-        };
-        outcome.map_err(|shortfall| self.refusal(fleet, &shortfall))
-    }
-
-    /// Admission check for a container VM or reservation that cannot move to another host. It needs
-    /// no restart target, but reduces the capacity available for other restarts.
-    fn admit_bound(
-        &mut self,
-        fleet: &Fleet,
-        host: &Host,
-        slot: Slot,
-        room: CpuMemory,
-    ) -> Result<(), PlacementRefusal> {
-        let bound = self.bound.get(&host.id).copied().unwrap_or_default();
-        let (now, then) =
-            (failover_host(fleet, host, bound), failover_host(fleet, host, bound.plus(room)));
-        let outcome = match &mut self.model {
-            AdmissionModel::Failures(failover) => {
-                failover.set_host(slot, then);
-                let outcome = failover.holds();
-                failover.set_host(slot, now);
-                outcome
-            }
-            AdmissionModel::Dedicated(dedicated) => dedicated.admits(slot).and_then(|()| {
-                dedicated.set_host(slot, then);
-                let outcome = dedicated.failover().holds();
-                dedicated.set_host(slot, now);
-                outcome
-            }),
-            AdmissionModel::Slots(policy) => policy.would_hold(room),
-        };
-        outcome.map_err(|shortfall| self.refusal(fleet, &shortfall))
-    }
-
     pub fn take(&mut self, fleet: &Fleet, host: &Host, key: MemberKey, newcomer: &MemberSpec<'_>) {
         let Some(slot) = self.slots.get(&host.id).copied() else { return };
         let room = newcomer.room();
+        self.on_host.entry(host.id).or_default().insert(key);
         let member = if newcomer.is_bound(fleet) {
             let bound = self.bound.entry(host.id).or_default();
             *bound = bound.plus(room);
+            if !newcomer.demand.resources.is_empty() {
+                self.bound_resources.insert(key, newcomer.demand.resources.clone());
+            }
             self.set_host(fleet, host);
             TrackedMember::Bound(host.id, room)
         } else {
-            let handle = self.free.pop().unwrap_or_else(|| {
+            let (vm, together) = self.vm(fleet, newcomer);
+            let handle = self.bundles.find(slot, together.as_ref()).or_else(|| self.free.pop());
+            let handle = handle.unwrap_or_else(|| {
                 self.next += 1;
                 self.next - 1
             });
-            let vm = self.vm(fleet, newcomer);
-            match &mut self.model {
-                AdmissionModel::Failures(failover) => failover.place(handle, vm, slot),
-                AdmissionModel::Dedicated(dedicated) => {
-                    dedicated.failover().place(handle, vm, slot)
-                }
-                AdmissionModel::Slots(policy) => policy.place(room),
+            if let Some(group) = together {
+                self.join_bundle(MemberSlots { handle, slot }, group, key, vm);
+            } else if let AdmissionModel::Slots(policy) = &mut self.model {
+                policy.place(room);
+            } else if let Some(planner) = self.model.planner() {
+                planner.place(handle, vm, slot);
             }
             TrackedMember::Movable(MemberSlots { handle, slot }, room)
         };
         self.members.insert(key, member);
-        self.on_host.entry(host.id).or_default().insert(key);
     }
 
     /// Removes a container VM, reservation or proposed placement from the failover capacity
@@ -315,6 +279,7 @@ impl ClusterTracker {
         let Some(member) = self.members.remove(&key) else { return };
         let host = match member {
             TrackedMember::Bound(host, room) => {
+                self.bound_resources.remove(&key);
                 if let Some(bound) = self.bound.get_mut(&host) {
                     *bound = bound.less(room);
                 }
@@ -328,7 +293,9 @@ impl ClusterTracker {
                     }
                     AdmissionModel::Slots(policy) => policy.remove(room),
                 }
-                self.free.push(handle);
+                if !self.leave_bundle(MemberSlots { handle, slot }, key) {
+                    self.free.push(handle);
+                }
                 self.hosts[slot as usize]
             }
         };
@@ -341,82 +308,20 @@ impl ClusterTracker {
     /// failed, as `(VM or reservation, source host, target host)`.
     pub fn restart_plan(&mut self, lost: &[HostId]) -> Vec<(MemberKey, HostId, Option<HostId>)> {
         let slots: Vec<Slot> = lost.iter().filter_map(|id| self.slots.get(id).copied()).collect();
-        let plan = match &mut self.model {
-            AdmissionModel::Failures(failover) => failover.restart_plan(&slots),
-            AdmissionModel::Dedicated(dedicated) => dedicated.failover().restart_plan(&slots),
-            AdmissionModel::Slots(_) => Vec::new(),
-        };
-        let movable = self.members.iter().filter_map(|(key, member)| match member {
-            TrackedMember::Movable(movable, _) => {
-                Some((movable.handle, (*key, self.hosts[movable.slot as usize])))
+        let plan = self.model.planner().map(|it| it.restart_plan(&slots)).unwrap_or_default();
+        let mut by_handle: BTreeMap<Handle, Vec<(MemberKey, HostId)>> = BTreeMap::new();
+        for host in lost.iter().collect::<BTreeSet<_>>() {
+            for key in self.on_host.get(host).into_iter().flatten() {
+                if let Some(TrackedMember::Movable(movable, _)) = self.members.get(key) {
+                    by_handle.entry(movable.handle).or_default().push((*key, *host));
+                }
             }
-            TrackedMember::Bound(..) => None,
-        });
-        let by_handle: BTreeMap<Handle, (MemberKey, HostId)> = movable.collect();
-        plan.into_iter()
-            .filter_map(|(handle, target)| {
-                let (key, from) = *by_handle.get(&handle)?;
-                Some((key, from, target.map(|slot| self.hosts[slot as usize])))
-            })
-            .collect()
-    }
-
-    /// Describes a container VM, reservation or pending decision for an error message.
-    fn describe_member(&self, fleet: &Fleet, handle: Handle) -> String {
-        let found = self.members.iter().find_map(|(key, member)| match member {
-            TrackedMember::Movable(movable, _) if movable.handle == handle => Some(*key),
-            TrackedMember::Movable(..) | TrackedMember::Bound(..) => None,
-        });
-        match found {
-            Some(MemberKey::Placed(Victim::ContainerVm(id))) => {
-                let name = fleet.container(id).map(|vm| vm.name.clone());
-                format!("container VM {}", name.unwrap_or_else(|| id.short()))
-            }
-            Some(MemberKey::Placed(Victim::Reservation(id))) => format!("reservation {id}"),
-            Some(MemberKey::Ticket(_)) => "a placement in progress".to_owned(),
-            None => "the requested placement".to_owned(),
         }
-    }
-
-    /// Converts a lack of failover capacity to a refusal. The refusal names the hosts assumed lost
-    /// and the VM or reservation that could not restart.
-    fn refusal(&self, fleet: &Fleet, shortfall: &Shortfall) -> PlacementRefusal {
-        let id = |slot: &Slot| self.hosts.get(*slot as usize).copied();
-        let name = |slot: &Slot| {
-            let host = id(slot).and_then(|id| fleet.host(id));
-            host.map_or(String::new(), |host| host.facts.name.clone())
-        };
-        match shortfall {
-            Shortfall::Loss { lost, vms, missing, vm, .. } => {
-                let names = match (&self.failure_domain, &lost[..]) {
-                    (Some(level), [first, _, ..]) => {
-                        vec![format!("the {level} of {}", name(first))]
-                    }
-                    _ => lost.iter().map(name).collect(),
-                };
-                let (cpu, memory) = (MilliCpus(missing.cpu), Bytes(missing.memory));
-                let kept = format!(
-                    "capacity is reserved for the loss of {}: {vms} of the VMs there could not be \
-                     restarted, for lack of capacity or because of a rule ({cpu}, {memory} of \
-                     memory); the first is {}",
-                    names.join(" and "),
-                    self.describe_member(fleet, *vm)
-                );
-                PlacementRefusal::FailoverShort { lost: lost.iter().filter_map(id).collect(), kept }
-            }
-            Shortfall::Slots { hosts, kept, total, used, .. } => PlacementRefusal::FailoverShort {
-                lost: Vec::new(),
-                kept: format!(
-                    "{kept} of {total} slots are reserved for the loss of the {hosts} largest \
-                     hosts: {used} would be in use"
-                ),
-            },
-            Shortfall::Percentage { kept_percent, .. } => PlacementRefusal::FailoverShort {
-                lost: Vec::new(),
-                kept: format!("{kept_percent} percent of the cluster is reserved for failover"),
-            },
-            Shortfall::Dedicated { .. } => PlacementRefusal::FailoverHost,
-        }
+        let steps = plan.into_iter().flat_map(|(handle, target)| {
+            let to = target.map(|slot| self.hosts[slot as usize]);
+            by_handle.remove(&handle).into_iter().flatten().map(move |(key, from)| (key, from, to))
+        });
+        steps.collect()
     }
 }
 

@@ -1,5 +1,6 @@
 //! Tests of the planner of services, together with apply, placement and the mover.
 
+mod admission;
 mod directory;
 mod driver;
 mod failures;
@@ -8,6 +9,7 @@ mod minimum;
 mod rejections;
 mod rollouts;
 mod scaling;
+mod spread;
 
 use crate::fleet::Fleet;
 use crate::fleet::testing::services::*;

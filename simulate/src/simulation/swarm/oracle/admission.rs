@@ -18,9 +18,12 @@ impl<'a> Oracle<'a> {
         is_available(host) && !is_reserved
     }
 
-    /// Applies admission control. A failover is exempt, because it may use the reserved capacity.
+    /// Applies admission control. Admitted work is exempt, because it may use the reserved capacity.
     pub(super) fn admission(&self, request: &Request<'a>, host: &'a Host) -> Verdict {
-        let is_safe = match self.mode(host.cluster).filter(|_| request.lost_in.is_none()) {
+        let is_safe = match self
+            .mode(host.cluster)
+            .filter(|_| request.lost_in.is_none() && !request.is_admitted)
+        {
             None | Some(Admission::Off) => true,
             Some(Admission::Percentage { .. }) => return self.percentage(request, host),
             Some(Admission::Slots { cpu, memory, failures }) => {
@@ -94,6 +97,7 @@ impl<'a> Oracle<'a> {
         victims().all(|victim| {
             let reaches = |host: &Host, id| host.facts.datastores.contains_key(id);
             !self.has_required_rule(victim.endpoint, victim.labels)
+                && victim.demand.resources.is_empty()
                 && hosts.iter().any(|host| {
                     let labels = &host.facts.labels;
                     is_available(host)

@@ -73,6 +73,7 @@ pub struct Request<'a> {
     pub data: Vec<DatastoreId>,
     /// The cluster of the failed host, if the VM is failing over.
     pub lost_in: Option<ClusterId>,
+    pub is_admitted: bool,
 }
 
 #[derive(Clone)]
@@ -150,6 +151,7 @@ impl<'a> Oracle<'a> {
             cluster: vm.spec.demand.cluster,
             datastores: volumes(vm).chain(vm.datastore).collect(),
             data: volumes(vm).filter(|_| has_data).chain(delta).collect(),
+            is_admitted: self.fleet.is_admitted(vm),
             lost_in: self.fleet.casualty(vm.id).map(|(incident, _)| incident.cluster),
         }
     }
@@ -177,9 +179,14 @@ impl<'a> Oracle<'a> {
         self.fits(request, to)
             .and(|| Verdict::require(is_allowed, "its clusters"))
             .and(|| self.rules_for_move(request, from, to))
-            .and(|| match stays && is_available(from) {
-                true => Verdict::Yes,
-                false => self.percentage(request, to),
+            .and(|| {
+                match stays
+                    && (is_available(from)
+                        || self.fleet.feature_level() >= berth_model::FeatureLevel::SAFEGUARDS)
+                {
+                    true => Verdict::Yes,
+                    false => self.percentage(request, to),
+                }
             })
     }
 

@@ -5,6 +5,7 @@
 //! | progress | `progress`, `drains` | a VM that should run does, and a drain ends, if the oracle finds a host |
 //! | agreement | `../cell` | apply accepts every plan that was made on the current fleet |
 //! | prediction | `what_if`, `dry_runs`, `explanations` | a fork of the cell does what a query predicted |
+//! | protection | `what_if` | after a loss, exactly the VMs that were reported as protected work again |
 //! | reservation | `reservations` | a VM inherits its reservation, which decides only its first start |
 //! | violated rule | `moves` | a move that leaves all rules no worse is accepted, and violations are repaired |
 //! | safety | `safety` | the oracle admits every start and move |
@@ -36,7 +37,7 @@ use crate::simulation::invariants::Step;
 
 type Experiment = fn(&mut Cell) -> Result<(), Violation>;
 
-const EXPERIMENTS: [(&str, Experiment); 9] = [
+const EXPERIMENTS: [(&str, Experiment); 10] = [
     ("what-if lose", what_if::lose),
     ("what-if drain", what_if::drain),
     ("balancing advice", what_if::follow_advice),
@@ -46,6 +47,7 @@ const EXPERIMENTS: [(&str, Experiment); 9] = [
     ("relaxation", explanations::relaxation),
     ("cluster comparison", explanations::clusters),
     ("migration", moves::complete_migration),
+    ("protection", what_if::protection),
 ];
 
 /// Checks the properties that must hold after every command.

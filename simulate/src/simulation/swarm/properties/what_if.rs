@@ -6,7 +6,9 @@ use crate::simulation::swarm::oracle::is_connected;
 use crate::simulation::swarm::{Violation, nodes, operator};
 use berth_model::mobility::Cause;
 use berth_model::{CommandBody, ContainerId, EndpointId, Host, HostId, Timestamp};
+use berth_scheduler_core::fleet::Fleet;
 use berth_scheduler_core::mobility::{Usage, advise};
+use berth_scheduler_core::whatif::protection::Outcome;
 use berth_scheduler_core::whatif::{self, MoveSubject, Moves, WhatIfQuery, WhatIfResult};
 use std::sync::Arc;
 
@@ -27,7 +29,7 @@ pub fn failure_domain(cell: &mut Cell) -> Vec<HostId> {
 pub fn lose(cell: &mut Cell) -> Result<(), Violation> {
     let hosts = failure_domain(cell);
     let predicted = predict_moves(cell, &WhatIfQuery::LoseHosts { hosts: hosts.clone() })?;
-    let migrations = cell.fleet.ended_migration_count();
+    let (migrations, before) = (cell.fleet.ended_migration_count(), Arc::clone(&cell.fleet));
     hosts.iter().for_each(|host| nodes::power_off(cell, *host));
     nodes::detect(cell)?;
     operator::allow_failovers(cell)?;
@@ -35,10 +37,49 @@ pub fn lose(cell: &mut Cell) -> Result<(), Violation> {
     super::check_settled(cell)?;
     // The `what-if` prediction assumes that no migration happens in the meantime, so skip the
     // comparison with the actual outcome if a migration has ended since.
-    if cell.fleet.ended_migration_count() > migrations {
+    if cell.fleet.ended_migration_count() > migrations || has_moved_reservations(cell, &before) {
         return Ok(());
     }
     compare(cell, "what-if lose", &predicted)
+}
+
+/// Injects one of the losses for which the protection of container VMs was reported.
+pub fn protection(cell: &mut Cell) -> Result<(), Violation> {
+    let fleet = Arc::clone(&cell.fleet);
+    let reported = whatif::protection::assess(&fleet, |_| true, &|| false).vms;
+    let Some((loss, _)) = cell.pick(reported.values().flatten()) else { return Ok(()) };
+    loss.hosts.iter().for_each(|host| nodes::power_off(cell, *host));
+    nodes::detect(cell)?;
+    operator::allow_failovers(cell)?;
+    cell.settle()?;
+    if cell.fleet.ended_migration_count() > fleet.ended_migration_count()
+        || has_moved_reservations(cell, &fleet)
+    {
+        return Ok(());
+    }
+    let is_up =
+        |id| cell.host_of(id).and_then(|host| cell.fleet.host(host)).is_some_and(is_connected);
+    for (id, outcomes) in &reported {
+        let Some((_, outcome)) = outcomes.iter().find(|(it, _)| it == loss) else { continue };
+        cell.count("protection");
+        let mut servers =
+            cell.fleet.container(*id).into_iter().flat_map(|vm| cell.fleet.file_servers_of(vm));
+        let works = is_up(*id) && servers.all(|it| is_up(it.id));
+        if works == matches!(outcome, Outcome::StaysDown(_)) {
+            return Err(format!(
+                "protection: {outcome:?} is wrong for {} after {loss:?}",
+                cell.name(*id)
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// A loss can unblock the move of a reservation, which takes capacity like a migration.
+fn has_moved_reservations(cell: &Cell, before: &Fleet) -> bool {
+    before
+        .reservations()
+        .any(|old| cell.fleet.reservation(old.id).is_some_and(|it| it.place.host != old.place.host))
 }
 
 pub fn drain(cell: &mut Cell) -> Result<(), Violation> {
@@ -50,6 +91,10 @@ pub fn drain(cell: &mut Cell) -> Result<(), Violation> {
     cell.record_coverage_on(Occasion::Drain, host);
     cell.settle()?;
     super::check_settled(cell)?;
+    // The prediction does not know when the leader retries the reservations of earlier drains.
+    if fleet.drains().next().is_some() && has_moved_reservations(cell, &fleet) {
+        return Ok(());
+    }
     let is_other = |cause| cause != Cause::Drain;
     if cell
         .fleet

@@ -157,7 +157,11 @@ impl Fleet {
         if self.is_out_of_reach(host, one) {
             return Err(PlacementRefusal::OtherCluster);
         }
-        self.admit(host, &AdmissionRequest { load, ..self.request_with_copies(one, transfer) })
+        self.admit(host, &AdmissionRequest { load, ..self.request_with_copies(one, transfer) })?;
+        if self.has_safeguards() {
+            self.place_copies(host, one, transfer)?;
+        }
+        Ok(())
     }
 
     /// Chooses datastores for the disks that a migration copies to the target host. That host must
@@ -168,7 +172,13 @@ impl Fleet {
         one: &MigrationCandidate,
         transfer: &DiskTransfer,
     ) -> Result<DiskTargets, PlacementRefusal> {
-        let (delta, places) = self.choose_disks(host, &self.request_with_copies(one, transfer))?;
+        let was_shared = |position: Option<usize>| {
+            let source = position.map_or(Some(one.delta), |at| one.demand.disks[at].datastore);
+            self.has_safeguards()
+                && source.and_then(|id| self.datastore(id)).is_some_and(|it| it.hosts.len() > 1)
+        };
+        let (delta, places) =
+            self.choose_disks_sharing(host, &self.request_with_copies(one, transfer), was_shared)?;
         let volumes = transfer.volumes.iter().map(|(position, id)| (*id, places[*position]));
         let disks = transfer.volumes.iter().map(|(at, _)| transfer.demand.disks[*at].clone());
         let image = self.image_for(host, one, delta.unwrap_or(one.delta));

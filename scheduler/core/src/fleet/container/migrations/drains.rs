@@ -77,6 +77,19 @@ impl Fleet {
         Ok(Change::HostChanged { host })
     }
 
+    /// Keeps the host in maintenance after its shutdown. Returns whether that is a change.
+    pub(in crate::fleet) fn keep_after_shutdown(&mut self, host: HostId) -> bool {
+        let mut drain = self.drain_of(host).cloned();
+        let shutdown = drain.as_mut().and_then(|it| it.shutdown.as_mut());
+        shutdown.is_some_and(|it| !std::mem::replace(&mut it.keeps_maintenance, true))
+            && self.migrations.put_drain(host, drain).is_some()
+    }
+
+    /// Whether the host shuts down, and its container VMs restart on other hosts.
+    pub(crate) fn is_handing_over(&self, host: HostId) -> bool {
+        self.shutdown_of(host).is_some_and(|it| it.policy == ShutdownPolicy::Failover)
+    }
+
     fn shutdown_of(&self, host: HostId) -> Option<&Shutdown> {
         self.drain_of(host)?.shutdown.as_ref()
     }
@@ -163,6 +176,7 @@ impl Fleet {
         // another host.
         if self.start_container(at, id).is_ok() {
             self.change_container(at, id, |vm| vm.restarts.pause_ms = PAUSE_UNASKED_MS);
+            self.mark_admitted(at, id);
             let _ = self.start_on(at, id, host, false);
         }
     }

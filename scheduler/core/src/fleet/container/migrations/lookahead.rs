@@ -2,8 +2,12 @@
 //! to answer queries.
 
 use super::candidates::MigrationCandidate;
+use crate::fleet::admit::AdmissionRequest;
 use crate::fleet::rules::Way;
+use crate::fleet::rules::cost;
 use crate::fleet::{ApplyContext, Fleet};
+use berth_model::Host;
+use berth_model::availability::{HaPolicy, Mobility};
 use berth_model::mobility::{DiskMove, Manner, MigrationReason, Move};
 use berth_model::{
     ContainerId, ContainerVm, DatastoreId, EndpointId, HostId, Rejection, Rule, VolumeId,
@@ -102,6 +106,35 @@ impl Fleet {
         let rules = rules.map(|matched| Arc::clone(&matched.rule)).collect();
         self.count_at_source(&one, Way::In);
         rules
+    }
+
+    /// Whether a ready task that moves live is closer to other replicas than its service prefers. A service that is
+    /// still changing has no such task. Leaves the fleet unchanged.
+    pub(crate) fn is_crowded(&mut self, id: ContainerId) -> bool {
+        let task = self.container(id).filter(|vm| self.is_ready(vm)).and_then(ContainerVm::task);
+        let service = task.and_then(|task| self.service(task.service)).filter(|it| {
+            (2..=it.spec.replicas).contains(&self.ready_replicas(it.id))
+                && !it.state().is_some_and(|state| state.is_running())
+                && self.hold_on(&berth_model::Record::Service(it.id)).is_none()
+        });
+        let Some(one) = service.and_then(|_| self.migration_candidate(id)) else { return false };
+        if HaPolicy::of(&one.vm.spec).mobility != Mobility::Live {
+            return false;
+        }
+        self.count_at_source(&one, Way::Out);
+        let is_crowded = self.host(one.from).is_some_and(|host| self.crowding(host, &one) > 0);
+        self.count_at_source(&one, Way::In);
+        is_crowded
+    }
+
+    /// Returns the cost of the spread preferences that a task would break on the host. `self` must not
+    /// count the task on its source host.
+    pub(crate) fn crowding(&self, host: &Host, one: &MigrationCandidate) -> u64 {
+        let request = AdmissionRequest::start(&one.demand, None, one.delta)
+            .by(one.vm.endpoint(), &one.matched);
+        let rules =
+            one.matched.preferred.iter().filter(|it| self.service_of_rule(it.rule.id).is_some());
+        rules.map(|rule| u64::from(cost(rule, self.breaks_on(host, rule, &request)))).sum()
     }
 
     /// Returns the container VMs with an id above `id`, or all of them for `None`.

@@ -1,6 +1,7 @@
 //! The encodings that feature level 15 adds.
 
 use super::*;
+use berth_model::protection::{Admitted, ProtectionCommand};
 use berth_model::recovery::{FoundDisk, Hold, RecoveryCommand, UnknownFiles};
 use berth_model::replaced_disk::DeltaHistory;
 use berth_model::{Epoch, Record, Setting, Timestamp, VolumeWork};
@@ -58,4 +59,19 @@ fn level_15_encodings_are_stable() {
         0b070c0d0f010106001001200101010101010101010101010101010101010101010101010101010101010101
         0908
         11"#]].assert_eq(&all.map(|bytes| hex(&bytes)).join("\n"));
+}
+
+#[test]
+fn encodings_for_protection_are_stable() {
+    let commands = [
+        ProtectionCommand::MoveReservation { id: reservation_id(1), to: on(2) },
+        ProtectionCommand::AcceptRisk { id: "quorum".to_owned(), accepted: true },
+    ];
+    let settings = [
+        Setting::Admitted(Admitted::of(&demand()).into()),
+        Setting::AdmittedSlots(std::sync::Arc::new([(3, Admitted::of(&demand()))].into())),
+        Setting::AcceptedRisks(std::sync::Arc::new(["quorum".to_owned()].into())),
+    ];
+    let all = (commands.map(|it| CommandBody::Protection(Box::new(it))), settings);
+    expect![""].assert_eq(&hex(&encode(&all)));
 }

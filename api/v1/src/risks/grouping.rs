@@ -1,0 +1,245 @@
+//! Groups the unprotected workloads by cause, and adds the risks of volumes, clusters and the cell.
+
+use super::texts::{self, Finding};
+use crate::replica_facts::ReplicaFacts;
+use crate::show;
+use berth_metrics::fleet::Gauges;
+use berth_model::view::RiskView;
+use berth_model::{Cluster, EndpointId, Scope, Volume, VolumeState, service::Service};
+use berth_scheduler::Fleet;
+use berth_scheduler_core::placement::failover_capacity;
+use berth_scheduler_core::whatif::protection::{Cause, Loss, Outcome, Outcomes, Protection};
+use std::collections::{BTreeMap, BTreeSet};
+
+const AFFECTED_MAX: usize = 100;
+
+/// Risks by their ID.
+#[derive(Clone, Default)]
+pub struct Risks(BTreeMap<String, Risk>);
+
+#[derive(Clone, Default)]
+struct Risk {
+    cause: &'static str,
+    /// Empty unless the cluster has the cause.
+    cluster: String,
+    loss: Option<String>,
+    summary: String,
+    remedy: String,
+    affected: BTreeSet<(EndpointId, String)>,
+}
+
+impl Risks {
+    pub fn of(fleet: &Fleet, protection: &Protection) -> Risks {
+        let mut risks = Risks::default();
+        risks.add_workloads(fleet, protection, None);
+        fleet.clusters().for_each(|cluster| risks.add_cluster(fleet, cluster));
+        let is_unsaved = |it: &&Volume| {
+            it.state == VolumeState::Ready
+                && it.datastore().is_some()
+                && it.backups.is_empty()
+                && !it.anonymous
+                && !it.holds_pushed_files()
+        };
+        for volume in fleet.volumes().filter(is_unsaved) {
+            let endpoint = show::endpoint_name(fleet, volume.endpoint());
+            let summary = "these volumes have no backup, and would be lost with their datastore";
+            let risk = risks.add(
+                "no-volume-backup",
+                &[&endpoint],
+                summary,
+                "run `berth volume backup`, or schedule backups",
+            );
+            risk.affected.insert((volume.endpoint(), volume.name.clone()));
+        }
+        risks
+    }
+
+    /// Returns the risks that a change from the first state to the second adds.
+    pub fn added(
+        (old, before): (&Fleet, &Protection),
+        (new, after): (&Fleet, &Protection),
+    ) -> Risks {
+        let (mut known, mut risks) = (Risks::default(), Risks::default());
+        old.clusters().for_each(|cluster| known.add_cluster(old, cluster));
+        new.clusters().for_each(|cluster| risks.add_cluster(new, cluster));
+        risks.0.retain(|id, _| !known.0.contains_key(id));
+        risks.add_workloads(new, after, Some(before));
+        risks
+    }
+
+    /// Lists each workload under the smallest loss that harms it. With `before`, only worse outcomes count.
+    fn add_workloads(
+        &mut self,
+        fleet: &Fleet,
+        protection: &Protection,
+        before: Option<&Protection>,
+    ) {
+        for (vm, outcomes) in
+            protection.vms.iter().filter_map(|(id, it)| Some((fleet.container(*id)?, it)))
+        {
+            let Some(host) = vm.state.charged().and_then(|(id, _)| fleet.host(id)) else {
+                continue;
+            };
+            let cluster = show::cluster_name(fleet, host.cluster);
+            let found = relevant(outcomes, before.map(|it| it.vms.get(&vm.id))).find_map(
+                |(loss, outcome)| {
+                    Some((loss, outcome, texts::finding(fleet, &cluster, &loss.scope, outcome)?))
+                },
+            );
+            if let Some((loss, outcome, finding)) = found {
+                let effect = if matches!(outcome, Outcome::Waits(_)) {
+                    "wait for an operator"
+                } else {
+                    "cannot fail over"
+                };
+                let summary = format!(
+                    "container VMs {effect} if their {} fails: {}",
+                    texts::noun(&loss.scope),
+                    finding.reason
+                );
+                self.add_loss(finding, cluster, &loss.scope, &summary)
+                    .affected
+                    .insert((vm.endpoint(), vm.name.clone()));
+            }
+        }
+        for (service, outcomes) in
+            protection.services.iter().filter_map(|(id, it)| Some((fleet.service(*id)?, it)))
+        {
+            let mut losses = relevant(outcomes, before.map(|it| it.services.get(&service.id)));
+            if let Some((loss, _)) = losses
+                .find(|(loss, it)| *it != Outcome::Serves && spreads_over(service, &loss.scope))
+            {
+                let (owner, noun) = (service.meta.endpoint, texts::noun(&loss.scope));
+                let finding = Finding {
+                    cause: "replicas-together",
+                    object: Some(show::endpoint_name(fleet, owner)),
+                    reason: String::new(),
+                    remedy: format!(
+                        "make room in another {noun}, and run `berth migrate TASK` if no task moves"
+                    ),
+                };
+                let summary = format!("all ready replicas of these services depend on one {noun}");
+                self.add_loss(finding, String::new(), &loss.scope, &summary)
+                    .affected
+                    .insert((owner, service.name().to_owned()));
+            }
+        }
+    }
+
+    fn add_loss(
+        &mut self,
+        finding: Finding,
+        cluster: String,
+        scope: &Scope,
+        summary: &str,
+    ) -> &mut Risk {
+        let (Finding { cause, object, remedy, .. }, loss) = (finding, texts::loss_name(scope));
+        let risk = self.add(cause, &[object.as_ref().unwrap_or(&cluster), &loss], summary, &remedy);
+        risk.loss = Some(loss);
+        if object.is_none() {
+            risk.cluster = cluster;
+        }
+        risk
+    }
+
+    fn add_cluster(&mut self, fleet: &Fleet, cluster: &Cluster) {
+        if cluster.drain.is_none() && failover_capacity::check(fleet, cluster).is_err() {
+            let summary = format!(
+                "cluster {} lacks the failover capacity that its policy reserves",
+                cluster.name
+            );
+            let remedy = "add a host with `berth join`, return one to service, or stop containers";
+            self.add("reserve-used", &[&cluster.name], &summary, remedy)
+                .cluster
+                .clone_from(&cluster.name);
+        }
+    }
+
+    pub fn add_cell(&mut self, fleet: &Fleet, replica: &ReplicaFacts) {
+        if fleet.published_replicas().count() < 3 {
+            let summary = "nothing can start or fail over if a scheduler fails";
+            self.add("quorum", &[], summary, "run three schedulers; see `berth replica add`");
+        }
+        if !replica.takes_backups {
+            let summary = "the cell's state is not backed up automatically";
+            self.add(
+                "no-cell-backups",
+                &[],
+                summary,
+                "set `backup.directory` in each scheduler.toml",
+            );
+        }
+    }
+
+    fn add(
+        &mut self,
+        cause: &'static str,
+        objects: &[&str],
+        summary: &str,
+        remedy: &str,
+    ) -> &mut Risk {
+        let new = || Risk {
+            cause,
+            summary: summary.to_owned(),
+            remedy: remedy.to_owned(),
+            ..Risk::default()
+        };
+        self.0.entry([&[cause], objects].concat().join("/")).or_insert_with(new)
+    }
+
+    pub fn views(&self, fleet: &Fleet, tenant: Option<EndpointId>) -> Vec<RiskView> {
+        let view = |(id, risk): (&String, &Risk)| {
+            let own =
+                || risk.affected.iter().filter(|(owner, _)| tenant.is_none_or(|it| it == *owner));
+            let names =
+                own().map(|(owner, name)| format!("{}/{name}", show::endpoint_name(fleet, *owner)));
+            RiskView {
+                id: id.clone(),
+                cause: risk.cause.to_owned(),
+                loss: risk.loss.clone(),
+                summary: risk.summary.clone(),
+                remedy: risk.remedy.clone(),
+                count: own().count() as u64,
+                affected: names.take(AFFECTED_MAX).collect(),
+                accepted: fleet.is_risk_accepted(id),
+            }
+        };
+        let mut all: Vec<_> =
+            self.0.iter().map(view).filter(|it| tenant.is_none() || it.count > 0).collect();
+        all.sort_by_key(|it| {
+            (it.accepted, it.loss.as_deref() != Some("host"), std::cmp::Reverse(it.count))
+        });
+        all
+    }
+
+    pub fn export(&self, fleet: &Fleet, gauges: &Gauges) {
+        for (id, risk) in self.0.iter().filter(|(id, _)| !fleet.is_risk_accepted(id)) {
+            let labels = [id, risk.cause, risk.loss.as_deref().unwrap_or(""), &risk.cluster];
+            gauges.set(&labels, risk.affected.len().max(1) as f64);
+        }
+    }
+}
+
+/// Omits the choices of the workload's owner, and the loss of the only rack or cluster that it can use. With
+/// `before`, also omits the outcomes that are no worse than they were.
+fn relevant<'a>(
+    outcomes: &'a Outcomes,
+    before: Option<Option<&'a Outcomes>>,
+) -> impl Iterator<Item = (&'a Loss, Outcome)> {
+    outcomes.iter().map(|(loss, outcome)| (&**loss, *outcome)).filter(move |(loss, outcome)| {
+        let is_hopeless = loss.is_total || *outcome == Outcome::StaysDown(Cause::NoOtherHost);
+        let is_worse = |old: Option<&Outcomes>| {
+            let old = old.into_iter().flatten().find(|(it, _)| it.scope == loss.scope);
+            old.is_some_and(|(_, old)| {
+                old < outcome && texts::outcome_name(*old) != texts::outcome_name(*outcome)
+            })
+        };
+        *outcome != Outcome::StaysDown(Cause::OptedOut)
+            && before.map_or(loss.scope == Scope::Host || !is_hopeless, is_worse)
+    })
+}
+
+fn spreads_over(service: &Service, scope: &Scope) -> bool {
+    service.spec.replicas > 1
+        && (*scope == Scope::Host || service.spec.template.placement.spread.contains(scope))
+}

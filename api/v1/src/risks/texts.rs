@@ -1,0 +1,138 @@
+//! The names, reasons and remedies of the outcomes of a loss.
+
+use crate::show;
+use berth_model::Scope;
+use berth_scheduler::Fleet;
+use berth_scheduler_core::whatif::protection::{Cause, Outcome, Wait};
+
+pub struct Finding {
+    pub cause: &'static str,
+    /// The datastore or rule that has the cause. Otherwise the cluster has it.
+    pub object: Option<String>,
+    pub reason: String,
+    pub remedy: String,
+}
+
+pub fn loss_name(scope: &Scope) -> String {
+    if let Scope::Domain(level) = scope {
+        format!("domain:{level}")
+    } else {
+        noun(scope).to_owned()
+    }
+}
+
+pub fn noun(scope: &Scope) -> &str {
+    match scope {
+        Scope::Host => "host",
+        Scope::Domain(level) => level,
+        Scope::Cluster => "cluster",
+        Scope::Datastore => "datastore",
+    }
+}
+
+pub fn outcome_name(outcome: Outcome) -> &'static str {
+    match outcome {
+        Outcome::Serves => "serves",
+        Outcome::Restarts => "restarts",
+        Outcome::Waits(_) => "waits",
+        Outcome::StaysDown(_) => "stays-down",
+    }
+}
+
+fn plain(cause: &'static str, reason: &str, remedy: &str) -> Finding {
+    Finding { cause, object: None, reason: reason.to_owned(), remedy: remedy.to_owned() }
+}
+
+/// Returns `None` for a workload that recovers by itself.
+pub fn finding(fleet: &Fleet, cluster: &str, scope: &Scope, outcome: Outcome) -> Option<Finding> {
+    Some(match (outcome, scope) {
+        (Outcome::Serves | Outcome::Restarts, _) => return None,
+        (Outcome::Waits(Wait::Disarmed), _) => {
+            plain("disarmed", "HA is disarmed", &format!("run `berth ha arm {cluster}`"))
+        }
+        (Outcome::Waits(Wait::Brake), Scope::Domain(level)) => plain(
+            "brake",
+            "the brake would suspend failover",
+            &format!("run `berth policy set {cluster} --tolerate-domain {level}`"),
+        ),
+        (Outcome::Waits(Wait::Brake), _) => plain(
+            "brake",
+            "the brake would suspend failover",
+            &format!("recover any lost hosts, or plan on `berth ha release-brake {cluster}`"),
+        ),
+        (Outcome::Waits(Wait::Proof), _) => plain(
+            "no-proof",
+            "without a fence command, nothing would prove that the host is off",
+            "put a disk on a shared datastore, or configure `[fence]` and run `berth risk accept`",
+        ),
+        (Outcome::StaysDown(cause), _) => of_cause(fleet, cluster, scope, cause),
+    })
+}
+
+fn of_cause(fleet: &Fleet, cluster: &str, scope: &Scope, cause: Cause) -> Finding {
+    match cause {
+        Cause::OptedOut => plain(
+            "opted-out",
+            "berth.ha=off or --rm turns failover off",
+            "create the container without that option",
+        ),
+        Cause::Pinned => {
+            plain("pinned", "a pin allows no other host", "run `berth unpin CONTAINER`")
+        }
+        Cause::NoOtherHost => plain(
+            "no-other-host",
+            "no other usable host is in service",
+            "add a host with `berth join`, or return one with `berth host undrain HOST`",
+        ),
+        Cause::Disk(id) => {
+            let name = fleet.datastore(id).map_or_else(|| id.to_string(), |it| it.name.clone());
+            Finding {
+                cause: "unshared-disk",
+                reason: format!("datastore {name} is not shared with a host that could take over"),
+                remedy: "move the disks with `berth migrate CONTAINER --datastore SHARED`, and \
+                         direct new volumes there with `berth volume-store set`"
+                    .to_owned(),
+                object: Some(name),
+            }
+        }
+        Cause::Image => plain(
+            "unshared-image",
+            "no other host reaches the image",
+            "run `berth endpoint set ENDPOINT --image-store SHARED`, and load the image again",
+        ),
+        Cause::FileServer => plain(
+            "file-server",
+            "the file server of a shared volume would stay down",
+            "remove the file server's own risk, which `berth get risks` lists",
+        ),
+        Cause::Rule(id) => {
+            let name = fleet.rule(id).map_or_else(
+                || id.to_string(),
+                |it| format!("{}/{}", show::endpoint_name(fleet, it.meta.endpoint), it.name),
+            );
+            Finding {
+                cause: "rule",
+                reason: format!("the required rule {name} allows no other host"),
+                remedy: "add a host that the rule allows with `berth join`, or relax the rule"
+                    .to_owned(),
+                object: Some(name),
+            }
+        }
+        Cause::Capacity => {
+            let reserve = match scope {
+                Scope::Host => format!("; `berth policy set {cluster} --tolerate 1` keeps room"),
+                Scope::Domain(level) => {
+                    format!("; `berth policy set {cluster} --tolerate-domain {level}` keeps room")
+                }
+                Scope::Cluster | Scope::Datastore => String::new(),
+            };
+            let remedy = format!("add a host with `berth join`, or stop containers{reserve}");
+            plain("capacity", "the other hosts lack the failover capacity", &remedy)
+        }
+        Cause::NoSuitableHost => plain(
+            "no-suitable-host",
+            "no other host meets the demands",
+            "see `berth what-if lose HOST` for the refusals",
+        ),
+    }
+}

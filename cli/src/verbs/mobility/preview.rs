@@ -1,0 +1,51 @@
+//! The preview of a drain or shutdown: the output of `--dry-run`, and the warnings before the operation.
+
+use crate::verbs::inspect::risks;
+use crate::verbs::output::{self, Format};
+use crate::verbs::placement::capacity::move_table;
+use crate::verbs::warnings;
+use anyhow::Result;
+use berth_client::Client;
+use berth_client::view::{PreviewRequest, PreviewView};
+use std::time::Duration;
+
+/// A preview must not hold up a host that is about to lose its power.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+pub async fn show(client: &Client, request: &PreviewRequest, format: Format) -> Result<()> {
+    let view = client.preview(request).await?;
+    if format != Format::Table {
+        return output::structured(format, &view);
+    }
+    move_table(&view.moves)?;
+    let stuck = view.moves.iter().filter(|one| one.to.is_none()).count();
+    output::line(&format!("without another host: {stuck}; new risks: {}", view.risks.len()))?;
+    new_risks(&view).try_for_each(|line| output::line(&line))
+}
+
+pub async fn warn(client: &Client, request: &PreviewRequest) {
+    match tokio::time::timeout(TIMEOUT, client.preview(request)).await {
+        Ok(Ok(view)) => {
+            let stuck = view.moves.iter().filter_map(|one| {
+                let name = one.name.as_ref().unwrap_or(&one.id);
+                Some(format!(
+                    "{name} would get no other host: {}",
+                    one.explanation.as_ref()?.summary
+                ))
+            });
+            warnings::print(stuck.chain(new_risks(&view)));
+        }
+        // The operation reports a wrong request itself. A host's own certificate may not ask for a preview.
+        Ok(Err(error))
+            if error.problem().is_some_and(|it| {
+                (400..429).contains(&it.status) && !it.detail.starts_with("no such path")
+            }) => {}
+        Ok(Err(_)) | Err(_) => warnings::print([
+            "no preview is available; check `berth get risks` afterwards".to_owned(),
+        ]),
+    }
+}
+
+fn new_risks(view: &PreviewView) -> impl Iterator<Item = String> {
+    view.risks.iter().map(|it| format!("afterwards, {}", risks::summary(it, risks::NAMES_MAX)))
+}

@@ -1,0 +1,37 @@
+//! Stored data and commands that keep workloads protected.
+
+use crate::{Demand, Placement, ReservationId, Resources};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The order of the variants is the stored format.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ProtectionCommand {
+    /// Moves a reservation off a drained host.
+    MoveReservation { id: ReservationId, to: Placement },
+    /// Accepts a risk, or withdraws its acceptance.
+    AcceptRisk { id: String, accepted: bool },
+}
+
+/// The demand with which admission control has admitted a VM that needs a host again.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Admitted {
+    size: Resources,
+    resources: BTreeMap<String, u64>,
+}
+
+impl Admitted {
+    pub fn of(demand: &Demand) -> Admitted {
+        let size = Resources { cpu: demand.cpu, memory: demand.memory_class() };
+        Admitted { size, resources: demand.resources.clone() }
+    }
+
+    pub fn covers(&self, demand: &Demand) -> bool {
+        demand.cpu <= self.size.cpu
+            && demand.memory_class() <= self.size.memory
+            && demand
+                .resources
+                .iter()
+                .all(|(name, amount)| Some(amount) <= self.resources.get(name))
+    }
+}

@@ -1,0 +1,125 @@
+//! Distinguishes admitted work from new demand. Admission control guards only the latter.
+//!
+//! Work stays admitted through a failover, a shutdown of its host, a restart and the replacement of a task.
+//! It is new demand after a client has stopped it, after a preemption, and once it has grown.
+
+use crate::fleet::{ApplyContext, Fleet};
+use berth_model::Admission;
+use berth_model::protection::Admitted;
+use berth_model::service::{RestartCondition, Service, Task};
+use berth_model::{
+    ContainerId, ContainerVm, Host, Record, ServiceId, Setting, SettingKind, VmState,
+};
+use std::collections::BTreeMap;
+
+/// Maximum number of a service's vacant slots that stay admitted. Each change hashes them all.
+const SLOTS_MAX: usize = 1024;
+
+impl Fleet {
+    /// Whether the container VM may start on the capacity that is reserved for failovers.
+    pub fn is_admitted(&self, vm: &ContainerVm) -> bool {
+        let demand = &vm.spec.demand;
+        self.is_recovering(vm.id)
+            || vm.extension.admitted().is_some_and(|it| it.covers(demand))
+            || self.has_safeguards()
+                && self.claimed(vm).is_some_and(|held| self.is_takeover(held, demand))
+    }
+
+    /// Returns the host whose shutdown makes the container VM wait for another.
+    pub(crate) fn shut_down_on(&self, vm: &ContainerVm) -> Option<&Host> {
+        self.host(vm.extension.admitted().and(vm.last_host).filter(|id| self.is_handing_over(*id))?)
+    }
+
+    /// Updates a container VM that is about to be stored as `after`. It has the setting `Admitted` only
+    /// between two runs.
+    pub(in crate::fleet) fn follow_admission(&self, before: &ContainerVm, after: &mut ContainerVm) {
+        let is_waiting = matches!(after.state, VmState::Waiting { .. });
+        if !is_waiting && after.restarts.due.is_none() {
+            if after.extension.admitted().is_some() {
+                after.extension.remove(SettingKind::Admitted);
+            }
+        } else if self.has_safeguards()
+            && after.extension.admitted().is_none()
+            && (after.restarts.due.or(before.restarts.due).is_some()
+                || before.comes_back && !before.displaced
+                || before.state == VmState::Created && self.replaces_admitted_task(after))
+        {
+            after.extension.set(Setting::Admitted(Admitted::of(&before.spec.demand).into()));
+        }
+    }
+
+    pub(in crate::fleet) fn mark_admitted(&mut self, at: ApplyContext, id: ContainerId) {
+        if self.has_safeguards() {
+            self.change_container(at, id, |vm| {
+                vm.extension.set(Setting::Admitted(Admitted::of(&vm.spec.demand).into()))
+            });
+        }
+    }
+
+    /// Follows a container VM that has got or left a host. A task passes its admission on to its slot, and
+    /// the slot's next task takes it.
+    pub(in crate::fleet) fn follow_slot(&mut self, at: ApplyContext, before: &ContainerVm) {
+        let Some(task) = before.task().filter(|_| self.has_safeguards()) else { return };
+        if before.state.charged().is_none() {
+            return self.change_slots(task.service, |all| drop(all.remove(&task.slot)));
+        }
+        if !self.leaves_vacancy(before, task) {
+            return;
+        }
+        self.change_slots(task.service, |all| {
+            if all.len() < SLOTS_MAX {
+                all.insert(task.slot, Admitted::of(&before.spec.demand));
+            }
+        });
+        let waiting = self.tasks_in_slot(task.service, task.slot).find(|vm| {
+            matches!(vm.state, VmState::Waiting { ended: None, .. })
+                && self.replaces_admitted_task(vm)
+        });
+        if let Some(id) = waiting.map(|vm| vm.id) {
+            self.mark_admitted(at, id);
+        }
+    }
+
+    /// Whether the task ran under admission control, and another task will take its place.
+    fn leaves_vacancy(&self, left: &ContainerVm, task: &Task) -> bool {
+        let cluster =
+            left.state.charged().and_then(|(host, _)| self.cluster(self.host(host)?.cluster));
+        let is_refilled = |it: &Service| {
+            task.slot <= it.spec.replicas
+                && (left.state.is_stopping()
+                    || it.spec.template.restart.condition != RestartCondition::Never)
+        };
+        cluster.is_some_and(|it| it.policy.admission != Admission::Off)
+            && self.service(task.service).is_some_and(is_refilled)
+            && !(left.displaced || left.comes_back || self.is_recovering(left.id))
+            && self.tasks_in_slot(task.service, task.slot).all(|it| it.state.charged().is_none())
+    }
+
+    /// Makes the slots above `replicas` new demand again.
+    pub(in crate::fleet) fn limit_admitted_slots(&mut self, service: ServiceId, replicas: u32) {
+        self.change_slots(service, |all| all.retain(|slot, _| *slot <= replicas));
+    }
+
+    fn change_slots(
+        &mut self,
+        service: ServiceId,
+        change: impl FnOnce(&mut BTreeMap<u32, Admitted>),
+    ) {
+        self.change_extension(self.at_present(), Record::Service(service), |it| {
+            let mut all = it.admitted_slots().cloned().unwrap_or_default();
+            change(&mut all);
+            match all.is_empty() {
+                true => it.remove(SettingKind::AdmittedSlots),
+                false => it.set(Setting::AdmittedSlots(all.into())),
+            }
+        });
+    }
+
+    fn replaces_admitted_task(&self, vm: &ContainerVm) -> bool {
+        vm.task().is_some_and(|task| {
+            let slots = self.extension(&Record::Service(task.service)).admitted_slots();
+            slots.and_then(|all| all.get(&task.slot)).is_some_and(|it| it.covers(&vm.spec.demand))
+                && !self.tasks_in_slot(task.service, task.slot).any(|it| self.is_admitted(it))
+        })
+    }
+}
