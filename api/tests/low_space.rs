@@ -62,6 +62,7 @@ fn nearly_full_disk_refuses_creation_but_serves_other_requests() {
         let held = held.json()["items"][0]["id"].as_str().unwrap().to_owned();
 
         set_free_bytes(&cell, 999, true).await;
+        assert!(http::get(cell.api, "/v1/overview").await.text().contains("disk is nearly full"));
         let vm = json!({"image": "busybox", "name": "after", "command": ["sleep"]});
         for (path, body) in [
             ("/v1/clusters", json!({"name": "new"})),

@@ -111,3 +111,23 @@ fn apply_of_an_earlier_export_does_not_arm_a_disarmed_cluster() {
         assert!(problem(&cell, "cluster").await.unwrap().contains("disarmed"));
     });
 }
+
+#[test]
+fn new_image_avoids_a_datastore_in_maintenance() {
+    with_cell(1, |cell| async move {
+        let (mut facts, other) = (node::facts(2, SMALL), DatastoreId::from_bytes([2; 16]));
+        let mut own = facts.datastores[&node::SHARED].clone();
+        own.name = "own".to_owned();
+        facts.datastores.insert(other, own);
+        let _node = cell.join(facts).await;
+        client(&cell)
+            .patch_datastore("shared", &DatastoreChange { maintenance: true }, &NONE)
+            .await
+            .unwrap();
+        cell.load_busybox().await;
+        assert_eq!(
+            cell.admin().await.get("/images").await["items"][0]["datastores"],
+            json!(["own"])
+        );
+    });
+}

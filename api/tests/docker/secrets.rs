@@ -138,7 +138,11 @@ fn rotation_frees_the_old_key_and_a_missing_key_is_reported() {
         admin.run("one", mounting("first")).await;
         assert_eq!(delivery(&cell, first).await.unwrap().as_bytes(), DATA.as_bytes());
 
+        let is_reported =
+            async || admin.get("/overview").await.to_string().contains("cannot decrypt secrets");
+        assert!(!is_reported().await);
         std::fs::remove_file(&path).unwrap();
+        assert!(is_reported().await);
         let refused = admin.docker("POST /secrets/create", spec("third", DATA)).await;
         refused.expect_text(409, "berth secret-key new");
         create(&admin, "configs", "third", DATA).await;

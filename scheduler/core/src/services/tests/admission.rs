@@ -12,7 +12,7 @@ const ONE: Admission = Admission::HostFailures { count: 1 };
 fn modes() -> [Admission; 3] {
     [
         ONE,
-        Admission::Percentage { cpu: Permille(330), memory: Permille(0) },
+        Admission::Percentage { cpu: Permille(330), memory: Permille(1) },
         Admission::Slots { cpu: MilliCpus::whole(1), memory: Bytes::gib(1), failures: 1 },
     ]
 }

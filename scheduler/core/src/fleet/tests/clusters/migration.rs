@@ -258,3 +258,18 @@ fn cluster_drain_requires_existing_and_distinct_clusters() {
     }
     assert_eq!(cell.fleet.drains().count(), 0);
 }
+
+#[test]
+fn cluster_drain_keeps_a_shared_disk_shared() {
+    let mut cell = cell_of(&[1, 2], Storage::PerCluster);
+    cell.raise_level(FeatureLevel::SAFEGUARDS);
+    // The host with only local storage and the local datastores would win a tie.
+    for (n, stores) in [(3, &[3][..]), (4, &[4, 102]), (5, &[5, 102])] {
+        let (datastores, cluster) = (storing(n, stores).datastores, "side".to_owned());
+        cell.host(n, HostFacts { datastores, cluster, ..host_facts(n, Storage::PerCluster) });
+    }
+    cell.run_labelled(1, 1, 101, "");
+    let drain = CommandBody::DrainCluster { cluster: CLUSTER, to: None, move_pinned: false };
+    let preview = crate::whatif::preview(&Arc::new(cell.fleet), drain, &[host_id(1)], &|| false);
+    assert_eq!(preview.unwrap().after.container(vm_id(1)).unwrap().datastore, Some(store_id(102)));
+}

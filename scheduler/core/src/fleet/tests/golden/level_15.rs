@@ -73,5 +73,5 @@ fn encodings_for_protection_are_stable() {
         Setting::AcceptedRisks(std::sync::Arc::new(["quorum".to_owned()].into())),
     ];
     let all = (commands.map(|it| CommandBody::Protection(Box::new(it))), settings);
-    expect![""].assert_eq(&hex(&encode(&all)));
+    expect!["5f00100101010101010101010101010101010110020202020202020202020202020202020000005f010671756f72756d0112fbe803fc0000004000130103fbe803fc000000400014010671756f72756d"].assert_eq(&hex(&encode(&all)));
 }
