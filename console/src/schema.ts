@@ -604,6 +604,7 @@ export interface components {
             allocated: components["schemas"]["ResourcesView"];
             condition: string;
             container_vms: components["schemas"]["MapVmView"][];
+            domain: string[];
             name: string;
             omitted: number;
         };
@@ -835,6 +836,21 @@ export interface components {
         RestartRequest: {
             max_retries?: number | null;
             policy: components["schemas"]["RestartKind"];
+        };
+        RiskView: {
+            accepted: boolean;
+            affected: string[];
+            cause: string;
+            count: number;
+            id: string;
+            loss?: string | null;
+            remedy: string;
+            summary: string;
+        };
+        RisksView: {
+            assessed_at_ms: number;
+            cell: string;
+            items: components["schemas"]["RiskView"][];
         };
         RollingHostView: {
             host: string;
