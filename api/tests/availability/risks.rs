@@ -26,7 +26,9 @@ fn risk_is_listed_exported_and_hidden_from_other_tenants_and_can_be_accepted() {
                 "{name}"
             );
         }
-        let risk = client(&cell).risks().await.unwrap().items.remove(0);
+        let mut all = client(&cell).risks().await.unwrap().items;
+        assert_eq!((&*all[0].id, &*all[0].affected[0]), ("empty-disk/own/host", "default/web"));
+        let risk = all.remove(1);
         assert_eq!(
             (&*risk.cause, &risk.affected[..]),
             ("unshared-disk", &["default/db".to_owned()][..])
@@ -129,5 +131,26 @@ fn new_image_avoids_a_datastore_in_maintenance() {
             cell.admin().await.get("/images").await["items"][0]["datastores"],
             json!(["own"])
         );
+    });
+}
+
+#[test]
+fn risk_of_the_last_rack_in_service_is_listed_and_its_acceptance_stays_visible() {
+    with_cell(0, |cell| async move {
+        let mut nodes = Vec::new();
+        for (n, rack) in [(1, "r1"), (2, "r1"), (3, "r2")] {
+            let mut facts = node::facts(n, SMALL);
+            facts.supply.domain = vec![("rack".to_owned(), rack.to_owned())];
+            nodes.push(cell.join(facts).await);
+        }
+        cell.load_busybox().await;
+        ready(&cell).await;
+        let (admin, id) = (cell.admin().await, "no-other-host/main/domain:rack");
+        client(&cell).drain_host("host-3", &NONE).await.unwrap();
+        run(&cell, "web", json!({})).await;
+        admin.v1("POST /risks/acceptance", json!({"id": id, "accepted": true})).await.expect(200);
+        admin.v1("PATCH /hosts/host-3", json!({"maintenance": false})).await.expect(200);
+        let last = client(&cell).risks().await.unwrap().items.pop().unwrap();
+        assert_eq!((&*last.id, &*last.cause, last.accepted), (id, "none", true));
     });
 }

@@ -237,7 +237,7 @@ fn describe_downtime(fleet: &Fleet, vm: &ContainerVm, reason: Downtime) -> Optio
     if let VmState::Pending { refused: Some(why) } | VmState::Waiting { refused: Some(why), .. } =
         &vm.state
     {
-        return Some((reason == Downtime::Recovering, format!("not placed: {why}")));
+        return Some((fleet.is_admitted(vm), format!("not placed: {why}")));
     }
     let exit = if let VmState::Exited { exit, .. } = &vm.state { Some(exit) } else { None };
     let incident = || fleet.incident_of(vm.state.charged()?.0);

@@ -5,7 +5,7 @@ use crate::replica_facts::ReplicaFacts;
 use crate::show;
 use berth_metrics::fleet::Gauges;
 use berth_model::view::RiskView;
-use berth_model::{Cluster, EndpointId, Scope, Volume, VolumeState, service::Service};
+use berth_model::{Cluster, EndpointId, Record, Scope, Volume, VolumeState, service::Service};
 use berth_scheduler::Fleet;
 use berth_scheduler_core::placement::failover_capacity;
 use berth_scheduler_core::whatif::protection::{Cause, Loss, Outcome, Outcomes, Protection};
@@ -81,16 +81,21 @@ impl Risks {
                 continue;
             };
             let cluster = show::cluster_name(fleet, host.cluster);
-            let found = relevant(outcomes, before.map(|it| it.vms.get(&vm.id))).find_map(
+            let found = relevant(fleet, outcomes, before.map(|it| it.vms.get(&vm.id))).find_map(
                 |(loss, outcome)| {
-                    Some((loss, outcome, texts::finding(fleet, &cluster, &loss.scope, outcome)?))
+                    let finding = texts::finding(fleet, &cluster, &loss.scope, outcome);
+                    Some((
+                        loss,
+                        outcome,
+                        finding.or_else(|| texts::empty_disk(fleet, vm, loss, outcome))?,
+                    ))
                 },
             );
             if let Some((loss, outcome, finding)) = found {
-                let effect = if matches!(outcome, Outcome::Waits(_)) {
-                    "wait for an operator"
-                } else {
-                    "cannot fail over"
+                let effect = match outcome {
+                    Outcome::Serves | Outcome::Restarts => "lose their files",
+                    Outcome::Waits(_) => "wait for an operator",
+                    Outcome::StaysDown(_) => "cannot fail over",
                 };
                 let summary = format!(
                     "container VMs {effect} if their {} fails: {}",
@@ -105,7 +110,8 @@ impl Risks {
         for (service, outcomes) in
             protection.services.iter().filter_map(|(id, it)| Some((fleet.service(*id)?, it)))
         {
-            let mut losses = relevant(outcomes, before.map(|it| it.services.get(&service.id)));
+            let mut losses =
+                relevant(fleet, outcomes, before.map(|it| it.services.get(&service.id)));
             if let Some((loss, _)) = losses
                 .find(|(loss, it)| *it != Outcome::Serves && spreads_over(service, &loss.scope))
             {
@@ -169,6 +175,14 @@ impl Risks {
                 "set `backup.directory` in each scheduler.toml",
             );
         }
+        for id in fleet.extension(&Record::Cell).accepted_risks().into_iter().flatten() {
+            self.0.entry(id.clone()).or_insert_with(|| Risk {
+                cause: "none",
+                summary: "this risk is gone, and stays accepted if it returns".to_owned(),
+                remedy: format!("run `berth risk reopen {id}`"),
+                ..Risk::default()
+            });
+        }
     }
 
     fn add(
@@ -223,11 +237,17 @@ impl Risks {
 /// Omits the choices of the workload's owner, and the loss of the only rack or cluster that it can use. With
 /// `before`, also omits the outcomes that are no worse than they were.
 fn relevant<'a>(
+    fleet: &'a Fleet,
     outcomes: &'a Outcomes,
     before: Option<Option<&'a Outcomes>>,
 ) -> impl Iterator<Item = (&'a Loss, Outcome)> {
     outcomes.iter().map(|(loss, outcome)| (&**loss, *outcome)).filter(move |(loss, outcome)| {
-        let is_hopeless = loss.is_total || *outcome == Outcome::StaysDown(Cause::NoOtherHost);
+        // A rack is not the only one just because the others are out of service.
+        let cluster = loss.hosts.first().and_then(|id| fleet.host(*id)).map(|it| it.cluster);
+        let bucket = |host| fleet.bucket(host, &loss.scope);
+        let mut buckets = cluster.into_iter().flat_map(|id| fleet.hosts_of(id)).map(bucket);
+        let is_hopeless = (loss.is_total || *outcome == Outcome::StaysDown(Cause::NoOtherHost))
+            && buckets.next().is_none_or(|first| buckets.all(|other| other == first));
         let is_worse = |old: Option<&Outcomes>| {
             let old = old.into_iter().flatten().find(|(it, _)| it.scope == loss.scope);
             old.is_some_and(|(_, old)| {

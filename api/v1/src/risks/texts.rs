@@ -1,9 +1,9 @@
 //! The names, reasons and remedies of the outcomes of a loss.
 
 use crate::show;
-use berth_model::Scope;
+use berth_model::{Admission, ContainerVm, Scope};
 use berth_scheduler::Fleet;
-use berth_scheduler_core::whatif::protection::{Cause, Outcome, Wait};
+use berth_scheduler_core::whatif::protection::{Cause, Loss, Outcome, Wait};
 
 pub struct Finding {
     pub cause: &'static str,
@@ -41,6 +41,31 @@ pub fn outcome_name(outcome: Outcome) -> &'static str {
 
 fn plain(cause: &'static str, reason: &str, remedy: &str) -> Finding {
     Finding { cause, object: None, reason: reason.to_owned(), remedy: remedy.to_owned() }
+}
+
+/// Returns a finding if the container VM would restart without its files. Tasks and system VMs keep none.
+pub fn empty_disk(
+    fleet: &Fleet,
+    vm: &ContainerVm,
+    loss: &Loss,
+    outcome: Outcome,
+) -> Option<Finding> {
+    let datastore = fleet.datastore(vm.datastore?)?;
+    let is_lost = outcome == Outcome::Restarts
+        && vm.task().is_none()
+        && !vm.is_system_vm()
+        && fleet
+            .hosts_at(datastore.id)
+            .all(|it| !it.is_connected() || loss.hosts.binary_search(&it.id).is_ok());
+    is_lost.then(|| Finding {
+        cause: "empty-disk",
+        object: Some(datastore.name.clone()),
+        reason: format!(
+            "an empty disk replaces the delta disk on {}, which is not shared",
+            datastore.name
+        ),
+        remedy: "run `berth migrate CONTAINER --datastore SHARED`".to_owned(),
+    })
 }
 
 /// Returns `None` for a workload that recovers by itself.
@@ -119,7 +144,14 @@ fn of_cause(fleet: &Fleet, cluster: &str, scope: &Scope, cause: Cause) -> Findin
             }
         }
         Cause::Capacity => {
+            let policy = fleet.cluster_named(cluster).map(|it| &it.policy.admission);
             let reserve = match scope {
+                Scope::Host if policy != Some(&Admission::Off) => String::new(),
+                Scope::Domain(level)
+                    if policy.and_then(Admission::failure_domain) == Some(level) =>
+                {
+                    String::new()
+                }
                 Scope::Host => format!("; `berth policy set {cluster} --tolerate 1` keeps room"),
                 Scope::Domain(level) => {
                     format!("; `berth policy set {cluster} --tolerate-domain {level}` keeps room")

@@ -41,7 +41,9 @@ fn view(
     let losses = outcomes.into_iter().flatten().map(|(loss, outcome)| LossOutcomeView {
         loss: texts::loss_name(&loss.scope),
         outcome: texts::outcome_name(*outcome).to_owned(),
-        reason: texts::finding(&assessment.fleet, "", &loss.scope, *outcome).map(|it| it.reason),
+        reason: texts::finding(&assessment.fleet, "", &loss.scope, *outcome)
+            .or_else(|| texts::empty_disk(fleet, vms.first()?, loss, *outcome))
+            .map(|it| it.reason),
     });
     let datastores_of = |vm: &&ContainerVm| -> BTreeSet<_> {
         let image = fleet.image(vm.endpoint(), vm.spec.image).filter(|it| it.datastores.len() == 1);

@@ -77,7 +77,7 @@ pub fn summary(risk: &RiskView, names_max: usize) -> String {
 
 pub fn protection(view: &ProtectionView) -> Vec<String> {
     let losses = view.losses.iter().map(|it| {
-        let reason = it.reason.as_ref().map(|why| format!(", because {why}")).unwrap_or_default();
+        let reason = it.reason.as_ref().map(|why| format!(" ({why})")).unwrap_or_default();
         format!(
             "Loss of its {}: {}{reason}",
             it.loss.trim_start_matches("domain:"),

@@ -27,11 +27,11 @@ pub async fn warn(client: &Client, request: &PreviewRequest) {
     match tokio::time::timeout(TIMEOUT, client.preview(request)).await {
         Ok(Ok(view)) => {
             let stuck = view.moves.iter().filter_map(|one| {
+                let stops =
+                    matches!(request, PreviewRequest::Shutdown { .. }) && one.name.is_some();
+                let fate = if stops { "will be down" } else { "cannot move" };
                 let name = one.name.as_ref().unwrap_or(&one.id);
-                Some(format!(
-                    "{name} would get no other host: {}",
-                    one.explanation.as_ref()?.summary
-                ))
+                Some(format!("{name} {fate}: {}", one.explanation.as_ref()?.summary))
             });
             warnings::print(stuck.chain(new_risks(&view)));
         }
