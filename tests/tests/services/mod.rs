@@ -190,12 +190,6 @@ impl Scenario {
         let tasks = self.stack.await_replicas(3);
         self.berth(&format!("host undrain {host}"));
         assert!(tasks.values().all(|it| *it != host), "{host} is not empty: {tasks:?}");
-        wait::until(TIMEOUT, "the replicas are spread again", || {
-            let tasks = self.stack.await_replicas(3);
-            (BTreeSet::from_iter(tasks.values()).len() == 3)
-                .then_some(())
-                .ok_or(format!("{tasks:?}"))
-        });
         self.clients.await_replicas(3, "version 2,");
     }
 

@@ -33,8 +33,7 @@ pub static SHARES: [Share; 11] = [
         required_by: "",
     },
     Share {
-        name: "fleet",
-        minutes: 18,
+        name: "fleet", minutes: 16,
         parts: &[tests("fleet", "", Tests::Listed(FLEET))],
         covers: "availability keeper witness migrat mobility network switch placement raft/ \
                  tenant metrics/",
