@@ -33,7 +33,8 @@ pub static SHARES: [Share; 11] = [
         required_by: "",
     },
     Share {
-        name: "fleet", minutes: 16,
+        name: "fleet",
+        minutes: 16,
         parts: &[tests("fleet", "", Tests::Listed(FLEET))],
         covers: "availability keeper witness migrat mobility network switch placement raft/ \
                  tenant metrics/",
