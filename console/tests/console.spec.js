@@ -14,7 +14,7 @@ test("every page loads from its URL and shows the cell's data", async ({ page, c
     hosts: ["h6"],
     [`hosts/${host}`]: ["postgres", "Reserved memory"],
     "container-vms": ["kafka-1"],
-    "container-vms/shop/postgres": ["starting postgres", "the cache is cold", `The scheduler chose ${host}`, "orders", "app=postgres", "of 1 CPU"],
+    "container-vms/shop/postgres": ["starting postgres", "the cache is cold", `The scheduler chose ${host}`, "orders", "app=postgres", "of 1 CPU", "Loss of its host"],
     pods: ["No pods", "berth compose --pod"],
     services: ["No services"],
     images: ["busybox"],

@@ -15,12 +15,3 @@ pub fn text(registry: &Registry) -> Result<String, prometheus::Error> {
     TextEncoder::new().encode(&registry.gather(), &mut buffer)?;
     Ok(String::from_utf8_lossy(&buffer).into_owned())
 }
-
-/// Returns the counters and gauges that have no labels, by name.
-pub fn plain_values(registry: &Registry) -> std::collections::BTreeMap<String, f64> {
-    let sample = |line: &str| {
-        let (name, value) = line.split_once(' ').filter(|(name, _)| !name.contains(['#', '{']))?;
-        Some((name.to_owned(), value.parse().ok()?))
-    };
-    text(registry).unwrap_or_default().lines().filter_map(sample).collect()
-}

@@ -235,7 +235,7 @@ impl FleetMetrics {
                 "berth_endpoint_down_container_vms",
                 &["endpoint", "reason"],
                 "Container VMs of the endpoint that should run and do not. `reason` is `lost`, \
-                 `unknown`, `recovering`, `failed`, `unplaced` or `restarting`. Absent if there \
+                 `unknown`, `recovering`, `failed`, `unplaced`, `restarting` or `frozen`. Absent if there \
                  are none.",
             )?,
             endpoint_violated_rules: gauges(

@@ -3,16 +3,18 @@
 //! The encoding of a record is positional, so a new field changes its format. A [`Setting`] is
 //! tagged, so a new one needs neither a new command nor a new snapshot version.
 
+use crate::Resources;
 use crate::cell_balancing::CellBalancing;
 use crate::container::disk_limits::DiskLimits;
 use crate::feature_level::FeatureLevel;
 use crate::ids::{
     ClusterId, ContainerId, DatastoreId, EndpointId, HostId, NetworkId, RuleId, ServiceId, VolumeId,
 };
-use crate::protection::Admitted;
+use crate::protection::{Admitted, KnownBackups};
 use crate::recovery::Hold;
 use crate::replaced_disk::DeltaHistory;
 use crate::rolling::RollingMaintenance;
+use crate::self_check::SchedulerReport;
 use crate::service::Task;
 use crate::units::{Bytes, MilliCpus, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -119,6 +121,10 @@ settings! {
     AdmittedSlots(Arc<BTreeMap<u32, Admitted>>): SAFEGUARDS for [Record::Service(_)];
     /// The IDs of the risks that an operator has accepted.
     AcceptedRisks(Arc<BTreeSet<String>>): SAFEGUARDS for [Record::Cell];
+    /// The part of its endpoint's quota that a container VM keeps until it runs again.
+    QuotaClaim(Resources): SAFEGUARDS for [Record::ContainerVm(_)];
+    SchedulerReports(Arc<BTreeMap<u64, SchedulerReport>>): SAFEGUARDS for [Record::Cell];
+    KnownBackups(Arc<KnownBackups>): SAFEGUARDS for [Record::Volume(_)];
 }
 
 impl Setting {
@@ -243,6 +249,18 @@ impl Extension {
 
     pub fn accepted_risks(&self) -> Option<&BTreeSet<String>> {
         value!(self, AcceptedRisks).map(AsRef::as_ref)
+    }
+
+    pub fn quota_claim(&self) -> Option<Resources> {
+        value!(self, QuotaClaim).copied()
+    }
+
+    pub fn scheduler_reports(&self) -> Option<&BTreeMap<u64, SchedulerReport>> {
+        value!(self, SchedulerReports).map(AsRef::as_ref)
+    }
+
+    pub fn known_backups(&self) -> Option<&KnownBackups> {
+        value!(self, KnownBackups).map(AsRef::as_ref)
     }
 
     pub fn task(&self) -> Option<&Task> {

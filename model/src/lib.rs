@@ -45,6 +45,7 @@ pub mod report;
 pub mod revision;
 pub mod rolling;
 pub mod secret;
+pub mod self_check;
 pub mod service;
 pub mod session;
 pub mod shared_volume;

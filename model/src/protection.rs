@@ -1,6 +1,7 @@
 //! Stored data and commands that keep workloads protected.
 
-use crate::{Demand, Placement, ReservationId, Resources};
+use crate::self_check::SchedulerReport;
+use crate::{ContainerId, Demand, Placement, ReservationId, Resources, Timestamp};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -8,10 +9,27 @@ use std::collections::BTreeMap;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ProtectionCommand {
     /// Moves a reservation off a drained host.
-    MoveReservation { id: ReservationId, to: Placement },
+    MoveReservation {
+        id: ReservationId,
+        to: Placement,
+    },
     /// Accepts a risk, or withdraws its acceptance.
-    AcceptRisk { id: String, accepted: bool },
+    AcceptRisk {
+        id: String,
+        accepted: bool,
+    },
+    /// Stops a task on a drained host, because its service's limit per host allows no other.
+    EvictTask {
+        id: ContainerId,
+    },
+    ReportScheduler {
+        replica: u64,
+        report: SchedulerReport,
+    },
 }
+
+/// The start times of a volume's backups, by backup store and name.
+pub type KnownBackups = BTreeMap<(String, String), Timestamp>;
 
 /// The demand with which admission control has admitted a VM that needs a host again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

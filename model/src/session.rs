@@ -99,6 +99,9 @@ pub enum FromScheduler {
     /// The secrets and configs that the host's container VMs mount. Sent before the assignment that
     /// needs them, and only to hosts with [`crate::secret::SECRET_FILES_LABEL`].
     Secrets(Box<SecretsUpdate>),
+    /// The leader's clock, with which the node checks its own. Sent only to hosts with
+    /// [`crate::self_check::CHECKS_LABEL`].
+    Time(crate::Timestamp),
 }
 
 /// A scheduler's incarnation, and how it began. It is among the features of the scheduler's Hello,

@@ -28,6 +28,7 @@ use berth_model::network::{
 };
 use berth_model::recovery::KEEPS_DISKS_LABEL;
 use berth_model::secret::SECRET_FILES_LABEL;
+use berth_model::self_check::CHECKS_LABEL;
 use berth_model::service::SERVICES_LABEL;
 use berth_model::shared_volume::SHARED_VOLUMES_LABEL;
 use berth_model::volume::{BACKUPS_LABEL, KNOWN, VOLUMES_LABEL};
@@ -150,6 +151,7 @@ impl FactsCollector {
         labels.insert(FILE_DISKS_LABEL.to_owned(), KNOWN.to_owned());
         labels.insert(SECRET_FILES_LABEL.to_owned(), KNOWN.to_owned());
         labels.insert(KEEPS_DISKS_LABEL.to_owned(), KNOWN.to_owned());
+        labels.insert(CHECKS_LABEL.to_owned(), KNOWN.to_owned());
         labels.insert(COPIES_DISKS_LABEL.to_owned(), KNOWN.to_owned());
         labels.insert(METRICS_LABEL.to_owned(), self.static_facts.metrics_address.to_string());
         if let Some(GuestCpu { level, vendor }) = self.static_facts.cpu.clone() {

@@ -32,6 +32,8 @@ pub struct KeeperClient {
     pub is_strong: watch::Sender<bool>,
     /// This host's leases whose renewal is late or that have expired, by datastore name.
     pub late: watch::Sender<BTreeMap<String, LeaseState>>,
+    /// The names of the keeper's datastores, while it is connected.
+    pub leases: watch::Sender<Option<BTreeSet<String>>>,
     pub agent: Mailbox<ListRuns>,
     pub metrics: NodeMetrics,
 }
@@ -51,6 +53,7 @@ pub async fn run_keeper_client(client: KeeperClient) {
             };
         client.metrics.keeper_connected.set(0);
         client.set_strong(false);
+        client.leases.send_replace(None);
         client.set_late(BTreeMap::new());
         if logged_error.as_ref() != Some(&error) {
             tracing::warn!(
@@ -101,6 +104,7 @@ impl KeeperClient {
             self.metrics.lease_is(datastore, kept);
         }
         self.set_strong(status.is_strong);
+        self.leases.send_replace(Some(status.judgement.leases.keys().cloned().collect()));
         let mut late = status.judgement.leases.clone();
         late.retain(|_, state| matches!(state, LeaseState::Slow | LeaseState::Gone));
         self.set_late(late);

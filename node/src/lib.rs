@@ -22,6 +22,7 @@ pub mod options;
 pub mod output;
 mod replaced_disks;
 mod run;
+mod self_check;
 pub mod session;
 pub mod streams;
 #[cfg(test)]

@@ -13,6 +13,7 @@ pub mod actor;
 pub mod backup;
 mod compat;
 pub mod options;
+pub mod protection;
 pub mod secret_keys;
 
 pub use actor::handle::{

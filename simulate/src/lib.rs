@@ -2,7 +2,7 @@
 //!
 //! - In memory: `plan` (the whole planning process), `rules` (the cost and correctness of rules),
 //!   `failover` (admission control), `drs` (balancing), `pack` (packing), `maintenance`
-//!   (a rolling reboot) and `cell_balance` (balancing of clusters and datastores).
+//!   (a rolling reboot), `risks` (protection) and `cell_balance` (balancing of clusters and datastores).
 //! - With replicas in separate processes, fsync, mutual TLS and simulated nodes: `place`, which
 //!   also compares a cell of many tenants with a cell of one.
 //! - On a running cell: `storage` and `network`.
@@ -40,6 +40,7 @@ mod percentiles;
 pub mod place;
 pub mod plan;
 mod report;
+pub mod risks;
 pub mod rules;
 pub mod simulation;
 pub mod storage;

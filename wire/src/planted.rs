@@ -91,6 +91,12 @@ pub enum Bug {
     BackupTrusted,
     /// A container VM that no host would have room for is reported as protected.
     RiskIgnoresCapacity,
+    /// A container VM that was stopped in order to start elsewhere counts as new demand.
+    AdmissionForgotten,
+    /// The preview of a planned operation assesses the protection before it, and not after.
+    PreviewOfOldState,
+    /// Container VMs that are stopped for a host's shutdown do not count as down.
+    FrozenCountsAsUp,
 }
 
 impl Bug {

@@ -154,3 +154,24 @@ fn risk_of_the_last_rack_in_service_is_listed_and_its_acceptance_stays_visible()
         assert_eq!((&*last.id, &*last.cause, last.accepted), (id, "none", true));
     });
 }
+
+#[test]
+fn rolling_maintenance_and_balancing_have_a_preview() {
+    with_cell(2, |cell| async move {
+        cell.load_busybox().await;
+        ready(&cell).await;
+        let (admin, host) = (cell.admin().await, run(&cell, "web", json!({})).await.host);
+        let roll = json!({"kind": "rolling-maintenance", "cluster": "main", "options": {}});
+        let view = admin.v1("POST /previews", roll.clone()).await.expect(200);
+        assert_eq!(
+            (&view["risks"][0]["id"], &view["obstacles"]),
+            (&json!("no-other-host/main/host"), &json!([]))
+        );
+        let view = admin.v1("POST /previews", json!({"kind": "balance"})).await.expect(200);
+        assert_eq!(view, json!({"moves": [], "risks": [], "obstacles": []}));
+        run(&cell, "db", json!({"demand": {"host": host}})).await;
+        let view = admin.v1("POST /previews", roll).await.expect(200);
+        assert!(view["obstacles"][0].as_str().unwrap().contains("would stop"), "{view}");
+        assert_eq!(cell.fleet().drains().count(), 0);
+    });
+}

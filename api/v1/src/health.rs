@@ -3,6 +3,7 @@
 use super::call::Call;
 use super::errors::{Problem, ProblemKind};
 use super::operation::{Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
+use crate::machines::Schedulers;
 use actix_web::HttpResponse;
 use berth_api_operations::access::RequiredAccess;
 use berth_model::Access;
@@ -96,12 +97,13 @@ async fn ready(call: Call) -> Result<HttpResponse, Problem> {
 async fn metrics(call: Call) -> Result<HttpResponse, Problem> {
     let fleet = call.api.scheduler.replica().settled.then(|| super::request::newest(&call.api));
     let api = call.api.clone();
+    let group = if fleet.is_some() { Schedulers::group(&api).await } else { None };
     let export = move || {
         let process_metrics = berth_metrics::exposition::text(&api.registry)?;
         let gauges = |fleet| {
             let mut risks =
                 api.assessor.previous(&fleet).map(|it| it.risks.clone()).unwrap_or_default();
-            risks.add_cell(&fleet, &super::replica_facts::ReplicaFacts::read(&api));
+            risks.add_cell(&fleet, &Schedulers { group, reports: api.scheduler.reports(&fleet) });
             super::monitoring::gauges::text(&fleet, &risks)
         };
         let fleet_metrics = fleet.map(gauges).transpose()?;

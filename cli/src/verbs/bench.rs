@@ -11,8 +11,8 @@ use super::output;
 use anyhow::{Context, Result, ensure};
 use berth_model::{Permille, Resources};
 use berth_simulate::{
-    BenchReport, cell_balance, drs, failover, host_size, maintenance, pack, place, plan, rules,
-    storage, trace,
+    BenchReport, cell_balance, drs, failover, host_size, maintenance, pack, place, plan, risks,
+    rules, storage, trace,
 };
 use clap::{Subcommand, ValueEnum, value_parser};
 use std::path::PathBuf;
@@ -44,6 +44,11 @@ pub enum Case {
     },
     /// Compare a rolling reboot with a reboot of one host at a time, in simulated time.
     Maintenance {
+        #[command(flatten)]
+        size: Size,
+    },
+    /// Measure the assessment of risks.
+    Risks {
         #[command(flatten)]
         size: Size,
     },
@@ -316,6 +321,11 @@ pub async fn run(case: Case) -> Result<()> {
             let (hosts, Run { seed, json }) = (size.hosts.unwrap_or(1000), size.run);
             let vms = size.vms.unwrap_or(hosts.saturating_mul(10));
             show(&maintenance::run(maintenance::Options { hosts, vms, seed }), json)
+        }
+        Case::Risks { size } => {
+            let (hosts, Run { seed, json }) = (size.hosts.unwrap_or(1000), size.run);
+            let vms = size.vms.unwrap_or(hosts.saturating_mul(10));
+            show(&risks::run(maintenance::Options { hosts, vms, seed }), json)
         }
         Case::Pack(arguments) => {
             let PackArguments { run: Run { seed, json }, trace, first, host, batch, moves } =

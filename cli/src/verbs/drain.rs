@@ -40,6 +40,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
             );
         }
     };
+    super::warnings::of_drained_datastore(&client, &datastore).await;
     let is_empty = remaining == DrainView::default();
     match format {
         Format::Json | Format::Yaml => output::structured(format, &remaining)?,

@@ -44,6 +44,30 @@ pub async fn of_settings(client: &Client, settings: &serde_json::Value) {
     }
 }
 
+pub async fn of_policy(client: &Client, cluster: &str) {
+    print_found(client.risks().await.map(|risks| {
+        let unmet = risks.items.into_iter().filter(|it| it.id == format!("reserve-used/{cluster}"));
+        unmet.map(|it| format!("{}; {}", it.summary, it.remedy)).collect()
+    }));
+}
+
+/// Names the volume stores whose new volumes a drained datastore refuses.
+pub async fn of_drained_datastore(client: &Client, datastore: &str) {
+    print_found(check_stores(client, datastore).await);
+}
+
+async fn check_stores(client: &Client, datastore: &str) -> Result<Vec<String>, ClientError> {
+    let (datastore, mut warnings) = (client.datastore(datastore).await?.name, Vec::new());
+    for EndpointView { name, .. } in
+        pages::all(async |query| client.endpoints(&query).await).await?
+    {
+        let stores = pages::all(async |query| client.volume_stores(&name, &query).await).await?;
+        warnings.extend(stores.iter().filter(|it| it.datastore.as_ref() == Some(&datastore)).map(|it| {
+format!("volume store {} of endpoint {name} can create no volumes on {datastore}; change it with `berth volume-store set`", it.label) }));
+    }
+    Ok(warnings)
+}
+
 pub async fn of_rule(client: &Client, rule: &RuleKindView) {
     print_found(check_rule(client, rule).await);
 }

@@ -11,6 +11,7 @@ import { Events } from "../ui/events";
 import { Volumes, vmState } from "../ui/lists";
 import { useDebounced } from "../ui/paged";
 import { Logs } from "./logs";
+import { Protection } from "./protection";
 import { Settings, healthCheck, restartPolicy } from "./settings";
 import { Terminal } from "./terminal";
 import { Usage } from "./usage";
@@ -77,6 +78,7 @@ function Details({ vm }: { vm: Vm }): JSX.Element {
         <Card title="Volumes"><Volumes query={{ container: vm.id }} without={["Endpoint", "Attached to"]} empty="It mounts no volumes." /></Card>
         <Events query={{ object: vm.id }} />
       </div>
+      <Protection path={v1`/container-vms/${vm.id}/protection`} />
       <Labels of={vm.labels} />
     </>
   );

@@ -8,6 +8,7 @@ import { Action } from "../ui/action";
 import { Badge, Card, type Columns, Facts, Labels, Link, Loaded, Notice, Page, Table, Time } from "../ui/basics";
 import { servicePorts, serviceState } from "../ui/lists";
 import { Paged } from "../ui/paged";
+import { Protection } from "./protection";
 
 type View = Api["ServiceView"];
 type Task = Api["TaskView"];
@@ -71,6 +72,7 @@ function Details({ service }: { service: View }): JSX.Element {
           {(rows) => <Table rows={rows} columns={TASK_COLUMNS} empty="It has no tasks." />}
         </Paged>
       </Card>
+      <Protection path={v1`/services/${service.id}/protection`} />
       <Labels of={service.labels} />
     </>
   );

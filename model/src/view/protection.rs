@@ -1,6 +1,6 @@
 //! The protection of workloads, the risks of a cell, and previews of planned operations.
 
-use super::{ClusterDrainRequest, MoveView, ShutdownRequest, bounds};
+use super::{ClusterDrainRequest, MoveView, RollingRequest, ShutdownRequest, bounds};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -65,7 +65,7 @@ pub struct LossOutcomeView {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct VolumeProtectionView {
     pub name: String,
-    /// The start of its last successful backup, even if that was deleted since.
+    /// The start of its newest backup that berth has not deleted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backed_up_at_ms: Option<u64>,
 }
@@ -90,6 +90,17 @@ pub enum PreviewRequest {
         cluster: String,
         options: ClusterDrainRequest,
     },
+    RollingMaintenance {
+        #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
+        cluster: String,
+        options: RollingRequest,
+    },
+    Balance {
+        /// Absent for the plan of the whole cell.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
+        cluster: Option<String>,
+    },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -98,4 +109,6 @@ pub struct PreviewView {
     pub moves: Vec<MoveView>,
     /// The risks that the operation would add, each with only the workloads that are newly at risk.
     pub risks: Vec<RiskView>,
+    /// The reasons why the operation would not finish, other than those in `moves`.
+    pub obstacles: Vec<String>,
 }

@@ -164,6 +164,7 @@ fn scheduler_to_node_encoding_is_stable() {
         })),
         FromScheduler::Services(Box::new(services())),
         FromScheduler::Secrets(Box::new(secrets())),
+        FromScheduler::Time(Timestamp(7)),
     ];
     check(
         &messages,

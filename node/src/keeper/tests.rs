@@ -327,6 +327,7 @@ async fn lease_records_node_connectivity_and_keeps_its_duration_after_keeper_res
         word: watch::channel(heartbeat).1,
         is_strong: watch::Sender::new(false),
         late: watch::Sender::default(),
+        leases: watch::Sender::default(),
         agent: Mailbox::<ListRuns>::new(&stage.agent, stage.metrics.mailbox("agent")),
         metrics: stage.metrics.clone(),
     }));
@@ -358,6 +359,7 @@ async fn node_stops_fenced_run_gracefully_and_refuses_fenced_launch() {
         word: watch::channel(NodeHeartbeat::default()).1,
         is_strong: watch::Sender::new(false),
         late: watch::Sender::default(),
+        leases: watch::Sender::default(),
         agent: Mailbox::<ListRuns>::new(&stage.agent, stage.metrics.mailbox("agent")),
         metrics: stage.metrics.clone(),
     }));

@@ -15,6 +15,7 @@ use crate::facts::{FactsCollector, FactsError, FencingSafeguards, StaticHostFact
 use crate::mailbox::Mailbox;
 use crate::networks::Networks;
 use crate::options::{GuestEgress, Options, Settings};
+use crate::self_check::{Problems, SelfCheck};
 use crate::session::{self, FactsGathered, LeaderContact, SendObservations, Session};
 use crate::volumes::backups::BackupStores;
 use crate::{connectivity, keeper, keeper_link, metrics_server, streams, usage, vm, witness};
@@ -117,7 +118,15 @@ pub async fn run_with(
         metrics: metrics.clone(),
     };
     let (agent, changes) = Agent::start(context, saved_runs);
-    let (contact, safeguards) = connect_keeper(&settings, &agent, &metrics);
+    let (keeper_leases, leases) = watch::channel(None);
+    let (contact, safeguards) = connect_keeper(&settings, &agent, keeper_leases, &metrics);
+    let check = SelfCheck {
+        tls: tls.clone(),
+        datastores: settings.datastores.iter().map(|it| it.name.clone()).collect(),
+        leases,
+        contact: contact.subscribe(),
+        agent: Mailbox::new(&agent, metrics.mailbox("agent")),
+    };
     sweep(&datastores, settings.host).await;
     actix_rt::spawn(crate::replaced_disks::expiry::run(datastores.clone()));
 
@@ -184,7 +193,13 @@ pub async fn run_with(
     let reports = Mailbox::new(&session, metrics.mailbox("session"));
     Mailbox::new(&agent, metrics.mailbox("agent")).ask(SetReportSink(reports)).await;
     let session_mailbox = Mailbox::new(&session, metrics.mailbox("session"));
-    actix_rt::spawn(keep_gathering(collector, session_mailbox, networks, safeguards));
+    actix_rt::spawn(keep_gathering(
+        collector,
+        session_mailbox,
+        networks,
+        safeguards,
+        check.start(),
+    ));
     let observations = Mailbox::new(&session, metrics.mailbox("session"));
     let (runs, fencing) = (Mailbox::new(&agent, metrics.mailbox("agent")), metrics.fencing);
     actix_rt::spawn(usage::run(contact.subscribe(), runs, observations.clone(), fencing.clone()));
@@ -207,6 +222,7 @@ pub async fn run_with(
 fn connect_keeper(
     settings: &Settings,
     agent: &actix::Addr<Agent>,
+    leases: watch::Sender<Option<std::collections::BTreeSet<String>>>,
     metrics: &NodeMetrics,
 ) -> (watch::Sender<LeaderContact>, FencingSafeguards) {
     let terms = session::TERMS.load(&settings.state_directory).unwrap_or_else(|error| {
@@ -229,6 +245,7 @@ fn connect_keeper(
         word: heartbeat,
         is_strong,
         late,
+        leases,
         agent: Mailbox::new(agent, metrics.mailbox("agent")),
         metrics: metrics.clone(),
     }));
@@ -324,6 +341,7 @@ async fn keep_gathering(
     session: Mailbox<FactsGathered>,
     networks: Networks,
     mut safeguards: FencingSafeguards,
+    mut problems: watch::Receiver<Problems>,
 ) {
     let mut clock = tokio::time::interval(FACTS_PERIOD);
     clock.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
@@ -334,12 +352,16 @@ async fn keep_gathering(
             // Report a new switch address at once, because the cell's networks depend on it.
             () = networks.wait_for_address_change(address) => {}
             () = safeguards.changed() => {}
+            Ok(()) = problems.changed() => {}
         }
         address = networks.address().or(address);
         let facts;
         (collector, facts) = gather(collector).await;
         match facts {
-            Ok(facts) => {
+            Ok(mut facts) => {
+                facts.labels.extend(
+                    problems.borrow().iter().map(|(label, it)| ((*label).to_owned(), it.clone())),
+                );
                 // If the session's mailbox is full, these host facts are dropped. They are
                 // collected and sent again in the next period.
                 session.post(FactsGathered(Box::new(facts)));

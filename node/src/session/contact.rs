@@ -4,6 +4,7 @@ use super::{Session, SessionState};
 use crate::mailbox::Posted;
 use actix::{Handler, Message};
 use berth_model::availability::witness::LeaseWatch;
+use berth_model::self_check::CLOCK_TOLERANCE_MS;
 use berth_model::session::FromNode;
 use berth_node_base::state_file::StateFile;
 use berth_wire::envelope::Format;
@@ -24,6 +25,8 @@ pub struct LeaderContact {
     pub terms: Option<WatchTerms>,
     /// Addresses of the schedulers that the cell listed, followed by the configured schedulers.
     pub schedulers: Vec<SocketAddr>,
+    /// Whether this host's clock was far from the leader's at the last comparison.
+    pub is_clock_wrong: bool,
 }
 
 /// The parts of a [`LeaseWatch`] that are saved on disk: the lease duration, and the addresses to
@@ -50,9 +53,16 @@ impl Session {
         self.dependencies.contact.send_if_modified(|contact| {
             let (watch, terms) =
                 (contact.watch.clone().filter(|_| has_leader), contact.terms.clone());
-            let updated = LeaderContact { has_leader, watch, terms, schedulers };
+            let updated = LeaderContact { has_leader, watch, terms, schedulers, ..*contact };
             std::mem::replace(contact, updated) != *contact
         });
+    }
+
+    pub(super) fn compare_clock(&self, leader: berth_model::Timestamp) {
+        let is_wrong = leader.0.abs_diff(berth_node_base::clock::now().0) > CLOCK_TOLERANCE_MS;
+        self.dependencies
+            .contact
+            .send_if_modified(|it| std::mem::replace(&mut it.is_clock_wrong, is_wrong) != is_wrong);
     }
 
     pub(super) fn watch(&self, watch: LeaseWatch) {

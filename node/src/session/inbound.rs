@@ -80,6 +80,7 @@ impl Session {
                 self.report();
             }
             FromScheduler::Schedulers(schedulers) => self.update_schedulers(schedulers),
+            FromScheduler::Time(time) => self.compare_clock(time),
             FromScheduler::Watch(watch) => self.watch(*watch),
             FromScheduler::HostRanges(update) => {
                 if matches!(self.state, SessionState::Registered { .. }) {

@@ -112,6 +112,7 @@ pub struct VmHandle {
     pub(super) phase: watch::Receiver<VmPhase>,
     pub(super) owner: watch::Receiver<RunOwner>,
     pub(super) frozen: watch::Receiver<bool>,
+    pub(super) disk_error: watch::Receiver<bool>,
     /// Networks on which the guest has NICs. `None` until the guest reports them to this node.
     pub(super) attached: watch::Receiver<Option<BTreeSet<NetworkId>>>,
     /// Number of callers that currently keep the container's processes frozen while they read its
@@ -250,6 +251,11 @@ impl VmHandle {
         if self.facts.send(fact).await.is_err() {
             tracing::debug!("dropped a fact because the agent has stopped");
         }
+    }
+
+    /// Whether the last periodic check found the VM paused, because a disk could not be written.
+    pub(crate) fn has_disk_error(&self) -> bool {
+        *self.disk_error.borrow() && self.machine.borrow().is_some()
     }
 
     /// Returns the results of the latest health checks.

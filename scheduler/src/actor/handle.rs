@@ -13,12 +13,14 @@ use super::machine::PublishedState;
 use super::placer::{PlaceRequest, Placers};
 use super::proposer::decode_answer;
 use super::reader::FleetReader;
+use super::self_check::SelfCheck;
 use super::start::SchedulerTasks;
 use super::watchers::Fleets;
 use crate::secret_keys::KeyFile;
 use berth_metrics::scheduler::SchedulerMetrics;
 use berth_model::change::Change;
 use berth_model::command::{Command, CommandBody, Condition, Principal};
+use berth_model::self_check::SchedulerReport;
 use berth_model::{
     CellId, ClusterId, DatastoreId, EndpointId, Explanation, HostId, IdempotencyKey, Placement,
     Rejection, RequestId, Revision, Timestamp,
@@ -29,6 +31,7 @@ use berth_scheduler_core::mobility::{self, Advice, DrainStatus, Usage};
 use berth_scheduler_core::placement::{self, Guides, PlacementQuery};
 use berth_scheduler_core::planner::placing::PlaceAnswer;
 use berth_scheduler_core::whatif::{self, Effort, WhatIfQuery};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, Mutex};
@@ -134,7 +137,7 @@ struct SchedulerShared {
     usage: watch::Receiver<Usage>,
     metrics: SchedulerMetrics,
     nodes_address: SocketAddr,
-    key_file: KeyFile,
+    check: Arc<SelfCheck>,
     /// The scheduler's background tasks, or `None` after shutdown.
     running: Mutex<Option<SchedulerTasks>>,
 }
@@ -150,7 +153,7 @@ pub(super) struct SchedulerParts {
     pub usage: watch::Receiver<Usage>,
     pub metrics: SchedulerMetrics,
     pub nodes_address: SocketAddr,
-    pub key_file: KeyFile,
+    pub check: Arc<SelfCheck>,
     pub running: SchedulerTasks,
 }
 
@@ -174,7 +177,7 @@ impl Scheduler {
             usage: parts.usage,
             metrics: parts.metrics,
             nodes_address: parts.nodes_address,
-            key_file: parts.key_file,
+            check: parts.check,
             running: Mutex::new(Some(parts.running)),
         };
         Self { shared: Arc::new(shared) }
@@ -182,7 +185,14 @@ impl Scheduler {
 
     /// Returns the file with the keys that encrypt secrets.
     pub fn key_file(&self) -> &KeyFile {
-        &self.shared.key_file
+        &self.shared.check.keys
+    }
+
+    /// Returns the newest report of each scheduler. This scheduler checks itself first, which blocks.
+    pub fn reports(&self, fleet: &Fleet) -> BTreeMap<u64, SchedulerReport> {
+        let mut all = fleet.scheduler_reports().clone();
+        all.insert(self.replica().id, self.shared.check.report(fleet));
+        all
     }
 
     /// Commits a command and waits until this replica has applied it. If the outcome is unknown,
@@ -510,7 +520,7 @@ impl Scheduler {
             lookup: self.shared.lookup.clone(),
             usage: self.shared.usage.clone(),
             metrics: metrics.clone(),
-            key_file: self.shared.key_file.clone(),
+            check: self.shared.check.clone(),
             nodes_address: *nodes_address,
             running: Mutex::new(None),
         };

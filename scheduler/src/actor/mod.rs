@@ -39,6 +39,7 @@ mod replica_info;
 mod replicas;
 mod reports;
 mod revocations;
+mod self_check;
 pub mod start;
 #[cfg(test)]
 mod tests;

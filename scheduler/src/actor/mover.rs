@@ -128,10 +128,10 @@ impl MoverLoop {
         join_all(term.mover.plan_rolling(&fleet, now).into_iter().map(|step| self.roll(step)))
             .await;
         let fleet = Arc::clone(&self.published.fleet.borrow());
-        for command in term.mover.plan_reservations(&fleet, now) {
+        for command in term.mover.plan_clearing(&fleet, now) {
             match self.proposer.propose(Principal::Scheduler(self.id), command).await {
                 Ok(AppliedProposal { index, .. }) => self.await_published(index).await,
-                Err(error) => tracing::warn!(%error, "cannot move a reservation; replanning"),
+                Err(error) => tracing::warn!(%error, "cannot clear a drained host; replanning"),
             }
         }
         let fleet = Arc::clone(&self.published.fleet.borrow());

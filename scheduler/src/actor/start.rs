@@ -12,6 +12,7 @@ use super::placer::{Placer, PlacerContext, Placers};
 use super::planner::PlannerActor;
 use super::proposer::Proposer;
 use super::reader::FleetReader;
+use super::self_check::{Rejections, SelfCheck};
 use super::{backups, bootstrap, datastores, disk_space, replica_info, revocations};
 use crate::options::{Options, OptionsError};
 use actix::{Actor, Addr, Arbiter};
@@ -29,6 +30,7 @@ use berth_scheduler_core::planner::placing::WorkerLimits;
 use berth_wire::mounts::MountRecord;
 use berth_wire::tls::{Role, Tls};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use tokio::net::TcpListener;
 use tokio::task::AbortHandle;
 
@@ -81,7 +83,7 @@ pub async fn start(
     let (id, command_limit) = (options.raft.id, options.raft.command_limit);
     let directory = options.raft.directory.clone();
     let (machine, published) = SchedulerMachine::new(metrics.clone());
-    let replica = Replica::start(options.raft, tls.clone(), machine, raft_metrics).await?;
+    let replica = Replica::start(options.raft, tls.clone(), machine, raft_metrics.clone()).await?;
     let reader = FleetReader::new(replica.clone(), published.clone());
     let proposer = Proposer::new(
         replica.clone(),
@@ -135,6 +137,8 @@ pub async fn start(
     arbiters.push(moving);
 
     let sessions: Vec<Arbiter> = (0..SESSION_ARBITERS).map(|_| Arbiter::new()).collect();
+    let (fenced_hosts, rejections) =
+        (options.fence_commands.keys().cloned().collect(), Rejections::default());
     let dispatching = Arbiter::new();
     let dispatcher = Dispatcher::new(
         id,
@@ -155,6 +159,7 @@ pub async fn start(
         usage_reports,
         silent_after: options.silent_after,
         key_file: options.key_file.clone(),
+        rejections: rejections.clone(),
     };
     let listener_context = ListenerContext { tls: tls.clone(), session: context };
     let handles = sessions.iter().map(Arbiter::handle).collect();
@@ -182,8 +187,9 @@ pub async fn start(
     let disk_metrics =
         DiskMetrics::register(registry).map_err(|error| StartError::Metrics(Box::new(error)))?;
     let backup_mount = MountRecord(directory.join("backup-mount"));
-    let disk_space_task = disk_space::run(options.space, directory, replica.clone(), disk_metrics);
-    let revoking = tokio::spawn(revocations::run(tls, published.revoked.clone()));
+    let disk_space_task =
+        disk_space::run(options.space, directory, replica.clone(), disk_metrics.clone());
+    let revoking = tokio::spawn(revocations::run(tls.clone(), published.revoked.clone()));
     let freshness_task = tokio::spawn(reader.clone().confirm_periodically()).abort_handle();
     let mut tasks = vec![listening, bootstrapping, revoking.abort_handle(), freshness_task];
     tasks.extend(
@@ -192,9 +198,9 @@ pub async fn start(
     );
     let datastore_metrics_task = datastores::run(published.clone(), metrics.datastores.clone());
     tasks.push(tokio::spawn(datastore_metrics_task).abort_handle());
-    if let Some(backup) = options.backup {
-        let metrics = BackupMetrics::register(registry)
-            .map_err(|error| StartError::Metrics(Box::new(error)))?;
+    let backups = options.backup.as_ref().map(|_| BackupMetrics::register(registry)).transpose();
+    let backups = backups.map_err(|error| StartError::Metrics(Box::new(error)))?;
+    if let Some((backup, metrics)) = options.backup.zip(backups.clone()) {
         let backup_task = backups::run(
             backup,
             backup_mount,
@@ -207,6 +213,20 @@ pub async fn start(
         tasks.push(tokio::spawn(backup_task).abort_handle());
     }
 
+    let check = Arc::new(SelfCheck {
+        tls,
+        keys: options.key_file.clone(),
+        fenced_hosts,
+        rejections,
+        metrics: metrics.clone(),
+        raft: raft_metrics,
+        disk: disk_metrics,
+        backups,
+        history: Default::default(),
+    });
+    let checking =
+        Arc::clone(&check).publish(id, published.clone(), proposer.with_origin("bootstrap"));
+    tasks.push(tokio::spawn(checking).abort_handle());
     let lookup = LookupIndex::new(published.fleet.clone());
     tasks.push(tokio::spawn(lookup.clone().follow()).abort_handle());
     arbiters.push(dispatching);
@@ -222,7 +242,7 @@ pub async fn start(
         usage,
         metrics,
         nodes_address,
-        key_file: options.key_file,
+        check,
         running,
     };
     Ok(Scheduler::new(parts))

@@ -217,6 +217,7 @@ impl Host {
             | FromScheduler::Directory(_)
             | FromScheduler::HostRanges(_)
             | FromScheduler::Secrets(_)
+            | FromScheduler::Time(_)
             | FromScheduler::Services(_)
             | FromScheduler::Watch(_) => {}
             FromScheduler::ReportKept { last } => {

@@ -83,6 +83,20 @@ pub const ACTIONS: &[Action] = &[
         let query = it.pick(&["lose", "drain"]);
         cli(it, &HOSTS, &format!("what-if {query} {{}}"))
     }),
+    action("preview", 4, |it| {
+        let (host, cluster) = (it.pick(&HOSTS), it.pick(&CLUSTERS));
+        let operation = match it.percent(50) {
+            true => format!("host {} {host}", it.pick(&["drain", "shutdown", "reboot"])),
+            false => format!(
+                "cluster {} {cluster}",
+                it.pick(&["drain", "rolling start", "upgrade-hosts"])
+            ),
+        };
+        it.cli(&format!("{operation} --dry-run")).is_ok()
+    }),
+    action("risks", 4, |it| {
+        cli(it, &["get risks", "risk accept quorum", "risk reopen quorum"], "{}")
+    }),
     action("capacity", 2, |it| it.cli("capacity --memory 256m").is_ok()),
     action("balance", 3, |it| cli(it, &CLUSTERS, "balance {}")),
     action("release brake", 3, |it| cli(it, &CLUSTERS, "ha release-brake {}")),

@@ -111,42 +111,45 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
 
 async fn start(call: Call) -> Result<HttpResponse, Problem> {
     let body: RollingRequest = call.body_or_default()?;
-    submit(&call, |fleet, cluster| {
-        let selected =
-            body.hosts.as_deref().map(|it| host_selector::select(fleet, it)).transpose()?;
-        let is_selected = |host: &&Host| selected.as_ref().is_none_or(|ids| ids.contains(&host.id));
-        let mut hosts: Vec<&Host> = fleet.hosts_of(cluster).filter(is_selected).collect();
-        // A fault domain may span clusters, but a host that is named must not be left out silently.
-        let names =
-            body.hosts.iter().flatten().filter(|it| !it.contains('=')).flat_map(|it| it.split(','));
-        for name in names.chain(body.from.as_deref()) {
-            let host = lookup::host(fleet, name.trim())?;
-            if !hosts.iter().any(|it| it.id == host.id) {
-                let detail =
-                    format!("{} is not among the cluster's selected hosts", host.facts.name);
-                return Err(Problem::contradiction("hosts", detail));
-            }
+    submit(&call, |fleet, cluster| start_step(fleet, cluster, &body)).await
+}
+
+pub fn start_step(
+    fleet: &Fleet,
+    cluster: ClusterId,
+    body: &RollingRequest,
+) -> Result<RollingStep, Problem> {
+    let selected = body.hosts.as_deref().map(|it| host_selector::select(fleet, it)).transpose()?;
+    let is_selected = |host: &&Host| selected.as_ref().is_none_or(|ids| ids.contains(&host.id));
+    let mut hosts: Vec<&Host> = fleet.hosts_of(cluster).filter(is_selected).collect();
+    // A fault domain may span clusters, but a host that is named must not be left out silently.
+    let names =
+        body.hosts.iter().flatten().filter(|it| !it.contains('=')).flat_map(|it| it.split(','));
+    for name in names.chain(body.from.as_deref()) {
+        let host = lookup::host(fleet, name.trim())?;
+        if !hosts.iter().any(|it| it.id == host.id) {
+            let detail = format!("{} is not among the cluster's selected hosts", host.facts.name);
+            return Err(Problem::contradiction("hosts", detail));
         }
-        if hosts.is_empty() && selected.is_some() {
-            return Err(Problem::contradiction("hosts", "selects no host of this cluster"));
-        }
-        hosts.sort_by_key(|host| &host.facts.name);
-        let first = body.from.as_deref().map(|name| lookup::host(fleet, name)).transpose()?;
-        let hosts = hosts.iter().skip_while(|host| first.is_some_and(|first| first.id != host.id));
-        let default = RollingOptions::DEFAULT;
-        let options = RollingOptions {
-            parallel: body.parallel.unwrap_or(default.parallel),
-            timeout_seconds: body.timeout_seconds.unwrap_or(default.timeout_seconds),
-            settle_seconds: body.settle_seconds.unwrap_or(default.settle_seconds),
-            uses_failover_capacity: body.use_failover_capacity,
-        };
-        Ok(RollingStep::Start {
-            hosts: hosts.map(|host| host.id).collect(),
-            options,
-            reopens_first: first.is_some(),
-        })
+    }
+    if hosts.is_empty() && selected.is_some() {
+        return Err(Problem::contradiction("hosts", "selects no host of this cluster"));
+    }
+    hosts.sort_by_key(|host| &host.facts.name);
+    let first = body.from.as_deref().map(|name| lookup::host(fleet, name)).transpose()?;
+    let hosts = hosts.iter().skip_while(|host| first.is_some_and(|first| first.id != host.id));
+    let default = RollingOptions::DEFAULT;
+    let options = RollingOptions {
+        parallel: body.parallel.unwrap_or(default.parallel),
+        timeout_seconds: body.timeout_seconds.unwrap_or(default.timeout_seconds),
+        settle_seconds: body.settle_seconds.unwrap_or(default.settle_seconds),
+        uses_failover_capacity: body.use_failover_capacity,
+    };
+    Ok(RollingStep::Start {
+        hosts: hosts.map(|host| host.id).collect(),
+        options,
+        reopens_first: first.is_some(),
     })
-    .await
 }
 
 async fn patch(call: Call) -> Result<HttpResponse, Problem> {

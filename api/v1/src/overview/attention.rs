@@ -1,19 +1,22 @@
 //! Finds the problems that the overview lists as needing an operator's or tenant's attention.
 
 use super::progress;
-use crate::replica_facts::ReplicaFacts;
+use crate::machines::{self, Schedulers};
 use crate::show;
 use berth_api_operations::{clock, controllers::volume_schedules};
+use berth_model::Health;
 use berth_model::Record;
 use berth_model::availability::{Finding, Incident};
 use berth_model::missing_disk;
 use berth_model::recovery::Hold;
+use berth_model::self_check::PAUSED_LABEL;
+use berth_model::view::AttentionView;
 use berth_model::view::HoldView;
-use berth_model::view::{AttentionView, ReplicasView};
 use berth_model::{Cluster, ContainerVm, EndpointId, Rule, VmState};
 use berth_scheduler::Fleet;
 use berth_scheduler_core::fleet::Downtime;
 use berth_scheduler_core::fleet::ORPHAN_OF;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 const ITEMS_PER_KIND_MAX: usize = 10;
@@ -21,19 +24,16 @@ const ITEMS_PER_KIND_MAX: usize = 10;
 const QUOTA_WARNING_RATIO: f64 = 0.9;
 
 /// Returns the cell's problems for the overview, with at most `ITEMS_PER_KIND_MAX` per category,
-/// and the number of problems omitted. `replicas` is `None` while the cell has no leader.
-pub fn of_cell(
-    fleet: &Fleet,
-    replicas: Option<&ReplicasView>,
-    own: &ReplicaFacts,
-) -> (Vec<AttentionView>, u64) {
+/// and the number of problems omitted.
+pub fn of_cell(fleet: &Fleet, schedulers: &Schedulers) -> (Vec<AttentionView>, u64) {
     let datastore_errors = fleet.datastore_problems();
     let datastores = fleet.datastores().filter_map(|datastore| {
         let alarm = fleet.datastore_alarm(datastore, &datastore_errors)?;
         Some(item(fleet.locks_of(datastore).are_broken(), "datastore", &datastore.name, alarm))
     });
     limited([
-        cell(fleet, replicas, own),
+        cell(fleet, schedulers),
+        machines(fleet, schedulers),
         fleet.clusters().filter_map(|it| cluster(fleet, it)).collect(),
         progress::maintenance(fleet),
         progress::blocked_drains(fleet, ITEMS_PER_KIND_MAX),
@@ -46,6 +46,7 @@ pub fn of_cell(
         missing_disks(fleet, EndpointId::SYSTEM),
         progress::services(fleet, EndpointId::SYSTEM),
         down_vms(fleet, EndpointId::SYSTEM),
+        broken_vms(fleet, EndpointId::SYSTEM),
         progress::reservations(fleet, EndpointId::SYSTEM),
         violated_rules(fleet, EndpointId::SYSTEM),
         fleet.endpoints().filter_map(|endpoint| quota(fleet, endpoint.id)).collect(),
@@ -58,6 +59,7 @@ pub fn of_tenant(fleet: &Fleet, tenant: EndpointId) -> (Vec<AttentionView>, u64)
         missing_disks(fleet, tenant),
         progress::services(fleet, tenant),
         down_vms(fleet, tenant),
+        broken_vms(fleet, tenant),
         progress::reservations(fleet, tenant),
         violated_rules(fleet, tenant),
         quota(fleet, tenant).into_iter().collect(),
@@ -89,10 +91,10 @@ pub(super) fn item(
     }
 }
 
-fn cell(fleet: &Fleet, replicas: Option<&ReplicasView>, own: &ReplicaFacts) -> Vec<AttentionView> {
+fn cell(fleet: &Fleet, schedulers: &Schedulers) -> Vec<AttentionView> {
     let (name, mut found) = (show::cell_name(fleet), Vec::new());
     let mut report = |critical, summary: String| found.push(item(critical, "cell", &name, summary));
-    match replicas.filter(|group| group.leader.is_some()) {
+    match &schedulers.group {
         None => report(
             true,
             "there is no leader: nothing can start or fail over, and this view may be outdated"
@@ -104,7 +106,6 @@ fn cell(fleet: &Fleet, replicas: Option<&ReplicasView>, own: &ReplicaFacts) -> V
             }
         }
     }
-    own.problems(fleet).into_iter().for_each(|(critical, summary)| report(critical, summary));
     if let late @ 1.. = volume_schedules::overdue(fleet, clock::now()) {
         report(false, format!("volumes with a late scheduled snapshot or backup: {late}"));
     }
@@ -115,6 +116,19 @@ fn cell(fleet: &Fleet, replicas: Option<&ReplicasView>, own: &ReplicaFacts) -> V
         );
     }
     found
+}
+
+fn machines(fleet: &Fleet, schedulers: &Schedulers) -> Vec<AttentionView> {
+    let report = |machines::Finding { kind, name, is_critical, text, remedy, .. }| match kind {
+        "scheduler" => item(
+            is_critical,
+            "cell",
+            &show::cell_name(fleet),
+            format!("scheduler {name} {text}; {remedy}"),
+        ),
+        _ => item(is_critical, kind, &name, format!("{text}; {remedy}")),
+    };
+    schedulers.findings(fleet).into_iter().map(report).collect()
 }
 
 fn cluster(fleet: &Fleet, cluster: &Cluster) -> Option<AttentionView> {
@@ -231,13 +245,37 @@ fn down_vms(fleet: &Fleet, owner: EndpointId) -> Vec<AttentionView> {
         .collect()
 }
 
+/// Lists the container VMs that do not work, although they wait for neither a host nor a restart.
+fn broken_vms(fleet: &Fleet, owner: EndpointId) -> Vec<AttentionView> {
+    let hosts = fleet.hosts().filter(|it| it.is_connected());
+    let paused: BTreeMap<_, _> =
+        hosts.filter_map(|it| Some((it.id, it.facts.labels.get(PAUSED_LABEL)?))).collect();
+    let report = |vm: &ContainerVm| {
+        let listed = vm.state.charged().and_then(|(host, _)| paused.get(&host));
+        let is_unhealthy =
+            vm.health == Some(Health::Unhealthy) && vm.task().is_none() && !vm.is_paused();
+        let (critical, summary) = if listed.is_some_and(|ids| ids.contains(&vm.id.short())) {
+            (true, "paused, because a disk cannot be written; it resumes once its datastore works and has space".to_owned())
+        } else if is_unhealthy && matches!(vm.state, VmState::Running { stop: None, .. }) {
+            (false, "its health check fails".to_owned())
+        } else {
+            let why = Fleet::failed_restart(vm).filter(|_| !lacks_delta(vm))?;
+            (true, format!("berth stopped it, and its next start failed: {why}"))
+        };
+        let name = format!("{}/{}", show::endpoint_name(fleet, vm.endpoint()), vm.name);
+        Some(item(critical, "container-vm", &name, summary))
+    };
+    fleet.containers_of(owner).filter_map(report).collect()
+}
+
 /// Returns whether a container VM's downtime is a critical problem, and a one-line summary for the
 /// overview.
 fn describe_downtime(fleet: &Fleet, vm: &ContainerVm, reason: Downtime) -> Option<(bool, String)> {
     if let VmState::Pending { refused: Some(why) } | VmState::Waiting { refused: Some(why), .. } =
         &vm.state
     {
-        return Some((fleet.is_admitted(vm), format!("not placed: {why}")));
+        // The item of a task's service says whether the outage is critical.
+        return Some((fleet.is_admitted(vm) && vm.task().is_none(), format!("not placed: {why}")));
     }
     let exit = if let VmState::Exited { exit, .. } = &vm.state { Some(exit) } else { None };
     let incident = || fleet.incident_of(vm.state.charged()?.0);
@@ -266,6 +304,13 @@ fn describe_downtime(fleet: &Fleet, vm: &ContainerVm, reason: Downtime) -> Optio
         Downtime::Restarting => {
             let (count, code) = (vm.restarts.count, exit?.code);
             (false, format!("keeps exiting: {count} restarts, last exit code {code}"))
+        }
+        Downtime::Frozen => {
+            let host = show::host_name(fleet, vm.last_host?);
+            (
+                false,
+                format!("stopped until host {host} is back, or until `berth host drain {host}`"),
+            )
         }
         Downtime::Unplaced => return None,
     })

@@ -4,20 +4,22 @@
 mod attention;
 mod map;
 mod progress;
+#[cfg(test)]
+mod tests;
 
 use super::call::Call;
 use super::errors::{Problem, ProblemKind};
+use super::machines::Schedulers;
 use super::operation::{Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
 use super::page::{Page, natural_order};
 use super::parameter::{BY_NAME, CONSISTENCY, LIST, Parameter, ParameterType};
-use super::replica_facts::ReplicaFacts;
 use super::request::{read_response, reading, with_freshness};
-use super::{in_background, lookup, replicas, show};
+use super::{in_background, lookup, show};
 use actix_web::HttpResponse;
 use berth_api_operations::access::RequiredAccess;
 use berth_model::command::Principal;
 use berth_model::view::{
-    CallerView, ClusterSummaryView, HeadroomView, ListView, OverviewView, ReplicasView, bounds,
+    CallerView, ClusterSummaryView, HeadroomView, ListView, OverviewView, bounds,
 };
 use berth_model::{Access, Cluster, EndpointId, Host};
 use berth_scheduler::Fleet;
@@ -110,27 +112,27 @@ async fn caller(call: Call) -> Result<HttpResponse, Problem> {
 
 async fn overview(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
-    let (fleet, scheduler) = (reading.fleet.clone(), &call.api.scheduler);
+    let fleet = reading.fleet.clone();
     let view = if let Some(tenant) = call.caller.endpoint {
         in_background(move || of_tenant(&fleet, tenant)).await?
     } else {
-        // Only the leader knows the status of the replicas.
-        let has_leader = scheduler.replica().leader.is_some();
-        let group = if has_leader { Some(replicas::view(&scheduler.group().await)) } else { None };
-        let api = call.api.clone();
-        in_background(move || of_cell(&fleet, group.as_ref(), &ReplicaFacts::read(&api))).await?
+        let (api, group) = (call.api.clone(), Schedulers::group(&call.api).await);
+        in_background(move || {
+            of_cell(&fleet, &Schedulers { group, reports: api.scheduler.reports(&fleet) })
+        })
+        .await?
     };
     Ok(with_freshness(HttpResponse::Ok().json(view), &reading))
 }
 
-fn of_cell(fleet: &Fleet, replicas: Option<&ReplicasView>, own: &ReplicaFacts) -> OverviewView {
+fn of_cell(fleet: &Fleet, schedulers: &Schedulers) -> OverviewView {
     let mut clusters: Vec<_> = fleet.clusters().map(|cluster| summary(fleet, cluster)).collect();
     clusters.sort_by(|one, other| natural_order(&one.name, &other.name));
     let mut hosts = BTreeMap::new();
     for (condition, count) in clusters.iter().flat_map(|cluster| &cluster.hosts) {
         *hosts.entry(condition.clone()).or_default() += count;
     }
-    let (attention, attention_omitted) = attention::of_cell(fleet, replicas, own);
+    let (attention, attention_omitted) = attention::of_cell(fleet, schedulers);
 
     OverviewView {
         cell: show::cell_name(fleet),

@@ -4,41 +4,18 @@ use super::attention::item;
 use crate::show;
 use berth_api_operations::clock;
 use berth_model::view::{AttentionView, RollingState};
-use berth_model::{
-    Cluster, ContainerVm, EndpointId, Host, Record, Rejection, Reservation, service::Service,
-};
+use berth_model::{Cluster, EndpointId, Host, Record, Rejection, Reservation, service::Service};
 use berth_scheduler::Fleet;
 use berth_scheduler_core::mobility::{EvacuationStep, Leaving, drain_status, plan_evacuation};
-use berth_scheduler_core::services::status;
-
-/// Age from which a task that has never been ready is a problem.
-const STALLED_MS: u64 = 300_000;
+use berth_scheduler_core::services::{Degradation, degradation};
 
 pub fn services(fleet: &Fleet, owner: EndpointId) -> Vec<AttentionView> {
     let report = |service: &Service| {
         let (ready, wanted) = (fleet.ready_replicas(service.id), service.spec.replicas);
-        let is_rolling = service.state().is_some_and(|it| it.is_running());
-        let is_paused = service.state().is_some_and(|it| it.is_paused());
-        if ready >= wanted && !is_rolling && !is_paused
-            || fleet.hold_on(&Record::Service(service.id)).is_some()
-        {
+        if fleet.hold_on(&Record::Service(service.id)).is_some() {
             return None;
         }
-        let (problem, is_down) = (status(fleet, service).problem, ready == 0 && wanted > 0);
-        // A stop-first rollout lacks replicas by design.
-        let is_starting = |vm: &&ContainerVm| {
-            vm.task().is_some_and(|it| it.ready_at.is_none()) && !vm.has_ended()
-        };
-        let is_stalled = fleet
-            .tasks_of(service.id)
-            .filter(is_starting)
-            .any(|vm| vm.meta.created_at.0 + STALLED_MS < clock::now().0);
-        let problem =
-            problem.or_else(|| is_stalled.then(|| "a task does not become ready".to_owned()));
-        if is_rolling && problem.is_none() && !is_down {
-            return None;
-        }
-        let is_critical = problem.is_some() && (is_down || ready < service.spec.minimum());
+        let Degradation { problem, is_critical } = degradation(fleet, service, clock::now())?;
         let reason = problem.map(|why| format!(": {why}")).unwrap_or_default();
         let name =
             format!("{}/{}", show::endpoint_name(fleet, service.meta.endpoint), service.name());

@@ -1,13 +1,13 @@
 //! Computes the protection of all workloads on a thread of its own, and keeps the newest result.
 //!
-//! Guarantees: one assessment runs at a time. In a large cell, assessments take at most a tenth of one core.
+//! Guarantees: one assessment runs at a time. In a large cell, assessments run for at most a tenth of the time.
 
 use super::grouping::Risks;
 use crate::errors::{Problem, ProblemKind};
 use berth_api_operations::clock;
 use berth_model::Timestamp;
 use berth_scheduler::Fleet;
-use berth_scheduler_core::whatif::protection::{self, Protection};
+use berth_scheduler_core::whatif::protection::Protection;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Mutex, OwnedMutexGuard, watch};
@@ -77,7 +77,8 @@ impl Assessor {
         }
         let (this, fleet) = (Arc::downgrade(self), Arc::clone(fleet));
         let assess = move || {
-            let protection = protection::assess(&fleet, |_| true, &|| this.strong_count() == 0);
+            let protection =
+                berth_scheduler::protection::assess(&fleet, &|| this.strong_count() == 0);
             let risks = Risks::of(&fleet, &protection);
             let reused_until =
                 Timestamp(began_at.0 + 10 * clock::now().0.saturating_sub(began_at.0));

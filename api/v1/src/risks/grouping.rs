@@ -1,14 +1,16 @@
 //! Groups the unprotected workloads by cause, and adds the risks of volumes, clusters and the cell.
 
 use super::texts::{self, Finding};
-use crate::replica_facts::ReplicaFacts;
+use crate::machines::{self, Schedulers};
 use crate::show;
 use berth_metrics::fleet::Gauges;
 use berth_model::view::RiskView;
 use berth_model::{Cluster, EndpointId, Record, Scope, Volume, VolumeState, service::Service};
 use berth_scheduler::Fleet;
+use berth_scheduler_core::mobility::StoredObject;
 use berth_scheduler_core::placement::failover_capacity;
-use berth_scheduler_core::whatif::protection::{Cause, Loss, Outcome, Outcomes, Protection};
+use berth_scheduler_core::whatif::protection::{Cause, Loss, Outcome, Outcomes, Protection, Wait};
+use berth_scheduler_core::whatif::{Preview, Stage};
 use std::collections::{BTreeMap, BTreeSet};
 
 const AFFECTED_MAX: usize = 100;
@@ -31,12 +33,12 @@ struct Risk {
 impl Risks {
     pub fn of(fleet: &Fleet, protection: &Protection) -> Risks {
         let mut risks = Risks::default();
-        risks.add_workloads(fleet, protection, None);
+        risks.add_workloads(fleet, protection, true);
         fleet.clusters().for_each(|cluster| risks.add_cluster(fleet, cluster));
         let is_unsaved = |it: &&Volume| {
             it.state == VolumeState::Ready
                 && it.datastore().is_some()
-                && it.backups.is_empty()
+                && fleet.newest_backup(it).is_none()
                 && !it.anonymous
                 && !it.holds_pushed_files()
         };
@@ -54,26 +56,45 @@ impl Risks {
         risks
     }
 
-    /// Returns the risks that a change from the first state to the second adds.
-    pub fn added(
-        (old, before): (&Fleet, &Protection),
-        (new, after): (&Fleet, &Protection),
-    ) -> Risks {
+    /// Returns the risks that a planned operation adds to the state `old`.
+    pub fn added(old: &Fleet, preview: &Preview) -> Risks {
         let (mut known, mut risks) = (Risks::default(), Risks::default());
         old.clusters().for_each(|cluster| known.add_cluster(old, cluster));
-        new.clusters().for_each(|cluster| risks.add_cluster(new, cluster));
+        for Stage { fleet, .. } in &preview.stages {
+            let changed = fleet
+                .clusters()
+                .filter(|it| fleet.load_of_cluster(it.id) != old.load_of_cluster(it.id));
+            changed.for_each(|cluster| risks.add_cluster(fleet, cluster));
+        }
         risks.0.retain(|id, _| !known.0.contains_key(id));
-        risks.add_workloads(new, after, Some(before));
+        preview.stages.iter().for_each(|it| risks.add_workloads(&it.fleet, &it.lowered, false));
+        for (object, to) in &preview.unshared {
+            let datastore = show::datastore_name(old, *to);
+            let summary =
+                format!("shared disks are on datastore {datastore}, which only one host reaches");
+            risks
+                .add(
+                    "unshared-disk",
+                    &[&datastore],
+                    &summary,
+                    "give the target cluster a shared datastore first",
+                )
+                .affected
+                .extend(match *object {
+                    StoredObject::ContainerVm(id) => {
+                        old.container(id).map(|it| (it.endpoint(), it.name.clone()))
+                    }
+                    StoredObject::Volume(id) => {
+                        old.volume(id).map(|it| (it.endpoint(), it.name.clone()))
+                    }
+                    StoredObject::Image(..) => None,
+                });
+        }
         risks
     }
 
-    /// Lists each workload under the smallest loss that harms it. With `before`, only worse outcomes count.
-    fn add_workloads(
-        &mut self,
-        fleet: &Fleet,
-        protection: &Protection,
-        before: Option<&Protection>,
-    ) {
+    /// Lists each workload under the smallest loss that harms it.
+    fn add_workloads(&mut self, fleet: &Fleet, protection: &Protection, omits_hopeless: bool) {
         for (vm, outcomes) in
             protection.vms.iter().filter_map(|(id, it)| Some((fleet.container(*id)?, it)))
         {
@@ -81,16 +102,14 @@ impl Risks {
                 continue;
             };
             let cluster = show::cluster_name(fleet, host.cluster);
-            let found = relevant(fleet, outcomes, before.map(|it| it.vms.get(&vm.id))).find_map(
-                |(loss, outcome)| {
-                    let finding = texts::finding(fleet, &cluster, &loss.scope, outcome);
-                    Some((
-                        loss,
-                        outcome,
-                        finding.or_else(|| texts::empty_disk(fleet, vm, loss, outcome))?,
-                    ))
-                },
-            );
+            let found = relevant(outcomes, omits_hopeless).find_map(|(loss, outcome)| {
+                let finding = texts::finding(fleet, &cluster, &loss.scope, outcome);
+                Some((
+                    loss,
+                    outcome,
+                    finding.or_else(|| texts::empty_disk(fleet, vm, loss, outcome))?,
+                ))
+            });
             if let Some((loss, outcome, finding)) = found {
                 let effect = match outcome {
                     Outcome::Serves | Outcome::Restarts => "lose their files",
@@ -110,8 +129,7 @@ impl Risks {
         for (service, outcomes) in
             protection.services.iter().filter_map(|(id, it)| Some((fleet.service(*id)?, it)))
         {
-            let mut losses =
-                relevant(fleet, outcomes, before.map(|it| it.services.get(&service.id)));
+            let mut losses = relevant(outcomes, omits_hopeless);
             if let Some((loss, _)) = losses
                 .find(|(loss, it)| *it != Outcome::Serves && spreads_over(service, &loss.scope))
             {
@@ -161,12 +179,42 @@ impl Risks {
         }
     }
 
-    pub fn add_cell(&mut self, fleet: &Fleet, replica: &ReplicaFacts) {
-        if fleet.published_replicas().count() < 3 {
+    pub fn add_cell(&mut self, fleet: &Fleet, schedulers: &Schedulers) {
+        if !schedulers.survives_a_loss() {
             let summary = "nothing can start or fail over if a scheduler fails";
-            self.add("quorum", &[], summary, "run three schedulers; see `berth replica add`");
+            self.add(
+                "quorum",
+                &[],
+                summary,
+                "keep three schedulers running; see `berth replica list` and `berth replica add`",
+            );
         }
-        if !replica.takes_backups {
+        for machines::Finding { kind, name, risk, text, remedy, .. } in schedulers.findings(fleet) {
+            if let Some(cause) = risk {
+                self.add(cause, &[kind, &name], &format!("{kind} {name} {text}"), remedy);
+            }
+        }
+        for it in fleet.datastores().filter(|it| it.free.0 < it.capacity.0 / 10) {
+            self.add(
+                "low-disk",
+                &["datastore", &it.name],
+                &format!("datastore {} is over 90 % full", it.name),
+                machines::MAKE_SPACE,
+            );
+        }
+        for it in fleet.clusters().filter(|it| !fleet.availability_policy(it.id).armed) {
+            if let Some(finding) =
+                texts::finding(fleet, &it.name, &Scope::Host, Outcome::Waits(Wait::Disarmed))
+            {
+                self.add_loss(
+                    finding,
+                    it.name.clone(),
+                    &Scope::Host,
+                    "nothing fails over, because HA is disarmed",
+                );
+            }
+        }
+        if !schedulers.reports.values().any(|it| it.takes_backups) {
             let summary = "the cell's state is not backed up automatically";
             self.add(
                 "no-cell-backups",
@@ -234,28 +282,13 @@ impl Risks {
     }
 }
 
-/// Omits the choices of the workload's owner, and the loss of the only rack or cluster that it can use. With
-/// `before`, also omits the outcomes that are no worse than they were.
-fn relevant<'a>(
-    fleet: &'a Fleet,
-    outcomes: &'a Outcomes,
-    before: Option<Option<&'a Outcomes>>,
-) -> impl Iterator<Item = (&'a Loss, Outcome)> {
+/// Omits the choices of the workload's owner. The loss of the only rack or cluster that it can use is hopeless.
+fn relevant(outcomes: &Outcomes, omits_hopeless: bool) -> impl Iterator<Item = (&Loss, Outcome)> {
     outcomes.iter().map(|(loss, outcome)| (&**loss, *outcome)).filter(move |(loss, outcome)| {
-        // A rack is not the only one just because the others are out of service.
-        let cluster = loss.hosts.first().and_then(|id| fleet.host(*id)).map(|it| it.cluster);
-        let bucket = |host| fleet.bucket(host, &loss.scope);
-        let mut buckets = cluster.into_iter().flat_map(|id| fleet.hosts_of(id)).map(bucket);
-        let is_hopeless = (loss.is_total || *outcome == Outcome::StaysDown(Cause::NoOtherHost))
-            && buckets.next().is_none_or(|first| buckets.all(|other| other == first));
-        let is_worse = |old: Option<&Outcomes>| {
-            let old = old.into_iter().flatten().find(|(it, _)| it.scope == loss.scope);
-            old.is_some_and(|(_, old)| {
-                old < outcome && texts::outcome_name(*old) != texts::outcome_name(*outcome)
-            })
-        };
+        let is_hopeless = loss.is_whole_cluster
+            && (loss.is_total || *outcome == Outcome::StaysDown(Cause::NoOtherHost));
         *outcome != Outcome::StaysDown(Cause::OptedOut)
-            && before.map_or(loss.scope == Scope::Host || !is_hopeless, is_worse)
+            && !(omits_hopeless && is_hopeless && loss.scope != Scope::Host)
     })
 }
 

@@ -12,9 +12,9 @@ pub use grouping::Risks;
 use super::call::Call;
 use super::container_vms::container;
 use super::errors::{Problem, ProblemKind};
+use super::machines::Schedulers;
 use super::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
 use super::parameter::{CONSISTENCY, WRITE};
-use super::replica_facts::ReplicaFacts;
 use super::request::{WriteRequest, reading, with_freshness};
 use super::{in_background, services, show};
 use actix_web::HttpResponse;
@@ -103,7 +103,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "previewOperation",
         needs: RequiredAccess::Cell(Access::Viewer),
         tag: "capacity",
-        summary: "Simulate a drain or shutdown, and list the risks that it would add.",
+        summary: "Simulate a drain, shutdown, rolling maintenance or balancing plan, and list the risks that it would add.",
         parameters: &[],
         body: Some(Body {
             schema: schema_of::<PreviewRequest>,
@@ -131,10 +131,11 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
 async fn current(call: &Call, fleet: Arc<Fleet>) -> Result<RisksView, Problem> {
     let assessment = call.api.assessor.current(&fleet).await?;
     let (api, tenant) = (call.api.clone(), call.caller.endpoint);
+    let group = if tenant.is_none() { Schedulers::group(&api).await } else { None };
     in_background(move || {
         let mut risks = assessment.risks.clone();
         if tenant.is_none() {
-            risks.add_cell(&fleet, &ReplicaFacts::read(&api));
+            risks.add_cell(&fleet, &Schedulers { group, reports: api.scheduler.reports(&fleet) });
         }
         let items = risks.views(&fleet, tenant);
         RisksView { cell: show::cell_name(&fleet), assessed_at_ms: assessment.began_at.0, items }

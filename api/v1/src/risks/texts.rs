@@ -88,7 +88,7 @@ pub fn finding(fleet: &Fleet, cluster: &str, scope: &Scope, outcome: Outcome) ->
         (Outcome::Waits(Wait::Proof), _) => plain(
             "no-proof",
             "without a fence command, nothing would prove that the host is off",
-            "put a disk on a shared datastore, or configure `[fence]` and run `berth risk accept`",
+            "put a disk on a shared datastore, or configure `[fence]` in each scheduler.toml",
         ),
         (Outcome::StaysDown(cause), _) => of_cause(fleet, cluster, scope, cause),
     })

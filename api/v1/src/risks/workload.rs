@@ -58,7 +58,7 @@ fn view(
     let volumes =
         volumes.into_iter().filter_map(|id| fleet.volume(id)).map(|it| VolumeProtectionView {
             name: it.name.clone(),
-            backed_up_at_ms: it.backups.values().max().map(|at| at.0),
+            backed_up_at_ms: fleet.newest_backup(it).map(|at| at.0),
         });
     ProtectionView {
         assessed_at_ms: assessment.began_at.0,

@@ -213,6 +213,7 @@ pub async fn run(verb: Verb) -> Result<()> {
     let response = client.set_policy_with(&set.cluster, &request, &options).await;
     let view = with_host_reasons(response)
         .with_context(|| format!("the policy of `{}` was not changed", set.cluster))?;
+    crate::verbs::warnings::of_policy(&client, &view.cluster).await;
     get::print(&get::POLICIES, &view, set.connection.output)
 }
 

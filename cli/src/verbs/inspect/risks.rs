@@ -87,7 +87,7 @@ pub fn protection(view: &ProtectionView) -> Vec<String> {
     let datastores = view.datastores.iter().map(|name| format!("Depends on datastore {name}"));
     let volumes = view.volumes.iter().map(|it| {
         format!(
-            "Last backup taken of volume {}: {}",
+            "Newest backup of volume {}: {}",
             it.name,
             it.backed_up_at_ms.map_or("none".to_owned(), units::time)
         )

@@ -8,7 +8,7 @@ use crate::verbs::rejection::with_host_reasons;
 use anyhow::{Context, Result, bail};
 use berth_cli_base::units::word;
 use berth_cli_base::{pages, progress};
-use berth_client::view::{AdviceView, ImbalanceView, MigrationView};
+use berth_client::view::{AdviceView, ImbalanceView, MigrationView, PreviewRequest};
 use berth_client::{Client, ListQuery, WriteOptions};
 use berth_model::availability::BalancingMode;
 
@@ -34,6 +34,7 @@ pub struct Arguments {
 pub async fn run(arguments: Arguments) -> Result<()> {
     let Arguments { cluster, apply: is_applied, connection } = arguments;
     let (client, format) = (connection.client()?, connection.output);
+    super::preview::warn(&client, &PreviewRequest::Balance { cluster: cluster.clone() }).await;
     let Some(cluster) = cluster else {
         return super::cell_plan::run(&client, is_applied, format).await;
     };

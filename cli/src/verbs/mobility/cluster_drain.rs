@@ -48,10 +48,11 @@ pub async fn drain(arguments: Arguments) -> Result<()> {
     if dry_run {
         return preview::show(&client, &operation, connection.output).await;
     }
-    preview::warn(&client, &operation).await;
+    let mut leaving = preview::warn(&client, &operation).await;
     let response = client.drain_cluster(&cluster, &request, &WriteOptions::NONE).await;
     let mut view =
         with_host_reasons(response).with_context(|| format!("`{cluster}` was not drained"))?;
+    leaving.extend(view.left.iter().map(|it| it.id.clone()));
     let (deadline, mut before) = (clock::now() + Duration::from_secs(timeout.into()), Vec::new());
     while !no_wait && view.draining && is_in_progress(&view) && clock::now() < deadline {
         report_changes(&before, &view.left);
@@ -71,7 +72,7 @@ pub async fn drain(arguments: Arguments) -> Result<()> {
     }
     ensure!(view.draining, "the drain of {cluster} was cancelled");
     match rows(&view).first() {
-        None => Ok(()),
+        None => super::arrivals::confirm(&client, &cluster, leaving, true, deadline).await,
         Some([name, _, details]) => bail!(
             "{cluster} is not empty ({name}: {details}); the drain continues until `berth cluster undrain {cluster}`"
         ),

@@ -1,6 +1,7 @@
 //! `berth host drain`, `shutdown`, `reboot` and `status`: empty hosts and report everything that
 //! remains on them.
 
+use super::arrivals;
 use super::preview;
 use crate::verbs::cluster::incident;
 use crate::verbs::connection::Connection;
@@ -20,6 +21,7 @@ use berth_model::availability::ShutdownPolicy;
 use std::time::Duration;
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const RESERVATION_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct Arguments {
@@ -64,18 +66,24 @@ pub async fn drain(arguments: Arguments) -> Result<()> {
     if waiting.dry_run {
         return preview::show(&client, &operation, waiting.connection.output).await;
     }
-    preview::warn(&client, &operation).await;
+    let leaving = preview::warn(&client, &operation).await;
     let Some(host) = selector::single_host(&hosts) else {
-        return drain_together(&client, &hosts, &waiting).await;
+        return drain_together(&client, &hosts, leaving, &waiting).await;
     };
     let initial_status = with_host_reasons(client.drain_host(host, &WriteOptions::NONE).await)
         .with_context(|| format!("`{host}` was not drained"))?;
-    wait_and_show(&client, initial_status, &waiting).await
+    wait_and_show(&client, initial_status, leaving, &waiting).await
 }
 
-async fn drain_together(client: &Client, hosts: &[String], waiting: &Waiting) -> Result<()> {
+async fn drain_together(
+    client: &Client,
+    hosts: &[String],
+    mut leaving: Vec<String>,
+    waiting: &Waiting,
+) -> Result<()> {
     let response = client.drain_hosts(hosts, &WriteOptions::NONE).await;
     let mut views = with_host_reasons(response).context("no host was drained")?.items;
+    leaving.extend(views.iter().flat_map(|it| &it.left).map(|it| it.id.clone()));
     let seconds = if waiting.no_wait { 0 } else { waiting.timeout };
     let (deadline, mut before) = (clock::now() + Duration::from_secs(seconds.into()), Vec::new());
     while views.iter().any(is_in_progress) && clock::now() < deadline {
@@ -89,13 +97,20 @@ async fn drain_together(client: &Client, hosts: &[String], waiting: &Waiting) ->
         views =
             next.into_iter().filter(|new| views.iter().any(|old| old.host == new.host)).collect();
     }
+    if !waiting.no_wait {
+        await_reservations(client, &mut views).await?;
+    }
     let names: Vec<String> = views.iter().map(|view| view.host.clone()).collect();
     report_stranded(&names.join(", "), client.stranded_on_hosts(hosts).await)?;
     match waiting.connection.output {
         Format::Table => views.iter().try_for_each(|view| show(view, Format::Table))?,
         format @ (Format::Json | Format::Yaml) => output::structured(format, &views)?,
     }
-    if waiting.no_wait { Ok(()) } else { views.iter().try_for_each(require_empty) }
+    if waiting.no_wait {
+        return Ok(());
+    }
+    views.iter().try_for_each(require_empty)?;
+    arrivals::confirm(client, "each host", leaving, true, deadline).await
 }
 
 pub async fn shut_down(arguments: ShutdownArguments, reboot: bool) -> Result<()> {
@@ -106,11 +121,11 @@ pub async fn shut_down(arguments: ShutdownArguments, reboot: bool) -> Result<()>
     if waiting.dry_run {
         return preview::show(&client, &operation, waiting.connection.output).await;
     }
-    preview::warn(&client, &operation).await;
+    let leaving = preview::warn(&client, &operation).await;
     let initial_status =
         with_host_reasons(client.shut_down_host(host, &request, &WriteOptions::NONE).await)
             .with_context(|| format!("cannot prepare `{host}` for shutdown"))?;
-    wait_and_show(&client, initial_status, &waiting).await
+    wait_and_show(&client, initial_status, leaving, &waiting).await
 }
 
 pub async fn status(host: &str, connection: &Connection) -> Result<()> {
@@ -131,14 +146,50 @@ pub async fn status(host: &str, connection: &Connection) -> Result<()> {
 async fn wait_and_show(
     client: &Client,
     initial_status: HostDrainView,
+    mut leaving: Vec<String>,
     arguments: &Waiting,
 ) -> Result<()> {
     let format = arguments.connection.output;
     let seconds = if arguments.no_wait { 0 } else { arguments.timeout };
-    let last = await_empty(client, initial_status, seconds).await?;
+    let deadline = clock::now() + Duration::from_secs(seconds.into());
+    leaving.extend(initial_status.left.iter().map(|it| it.id.clone()));
+    let mut last = await_empty(client, initial_status, seconds).await?;
+    if !arguments.no_wait {
+        await_reservations(client, std::slice::from_mut(&mut last)).await?;
+    }
     report_stranded(&last.host, client.stranded_on_host(&last.host).await)?;
     show(&last, format)?;
-    if arguments.no_wait { Ok(()) } else { require_empty(&last) }
+    if arguments.no_wait {
+        return Ok(());
+    }
+    require_empty(&last)?;
+    arrivals::confirm(
+        client,
+        &last.host,
+        leaving,
+        last.shutdown != Some(ShutdownPolicy::Failover),
+        deadline,
+    )
+    .await
+}
+
+/// Updates `views` for as long as reservations keep leaving. They follow the container VMs.
+async fn await_reservations(client: &Client, views: &mut [HostDrainView]) -> Result<()> {
+    let mut progress_at = clock::now();
+    for view in views.iter_mut().filter(|it| it.left.is_empty() && !it.placements.is_empty()) {
+        loop {
+            let next = client.host_drain(&view.host).await?;
+            if next.placements.len() < view.placements.len() {
+                progress_at = clock::now();
+            }
+            view.placements = next.placements;
+            if view.placements.is_empty() || progress_at.elapsed() > RESERVATION_TIMEOUT {
+                break;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+    Ok(())
 }
 
 /// Warns about objects stored on datastores that only `place`, a host or cluster, can reach.

@@ -4,6 +4,7 @@
 //! Progress goes to standard error and results go to standard output. If a command is interrupted,
 //! the cell continues the migration, drain or maintenance.
 
+mod arrivals;
 pub mod balance;
 pub mod cell_plan;
 pub mod cluster_drain;

@@ -1,4 +1,4 @@
-//! The preview of a drain or shutdown: the output of `--dry-run`, and the warnings before the operation.
+//! The preview of a planned operation: the output of `--dry-run`, and the warnings before the operation.
 
 use crate::verbs::inspect::risks;
 use crate::verbs::output::{self, Format};
@@ -20,10 +20,12 @@ pub async fn show(client: &Client, request: &PreviewRequest, format: Format) -> 
     move_table(&view.moves)?;
     let stuck = view.moves.iter().filter(|one| one.to.is_none()).count();
     output::line(&format!("without another host: {stuck}; new risks: {}", view.risks.len()))?;
-    new_risks(&view).try_for_each(|line| output::line(&line))
+    new_risks(request, &view)
+        .try_for_each(|line| output::line(&berth_model::notation::escape_line(&line)))
 }
 
-pub async fn warn(client: &Client, request: &PreviewRequest) {
+/// Returns the IDs of the container VMs that the operation concerns.
+pub async fn warn(client: &Client, request: &PreviewRequest) -> Vec<String> {
     match tokio::time::timeout(TIMEOUT, client.preview(request)).await {
         Ok(Ok(view)) => {
             let stuck = view.moves.iter().filter_map(|one| {
@@ -33,7 +35,8 @@ pub async fn warn(client: &Client, request: &PreviewRequest) {
                 let name = one.name.as_ref().unwrap_or(&one.id);
                 Some(format!("{name} {fate}: {}", one.explanation.as_ref()?.summary))
             });
-            warnings::print(stuck.chain(new_risks(&view)));
+            warnings::print(stuck.chain(new_risks(request, &view)));
+            return view.moves.into_iter().filter(|it| it.name.is_some()).map(|it| it.id).collect();
         }
         // The operation reports a wrong request itself. A host's own certificate may not ask for a preview.
         Ok(Err(error))
@@ -44,8 +47,18 @@ pub async fn warn(client: &Client, request: &PreviewRequest) {
             "no preview is available; check `berth get risks` afterwards".to_owned(),
         ]),
     }
+    Vec::new()
 }
 
-fn new_risks(view: &PreviewView) -> impl Iterator<Item = String> {
-    view.risks.iter().map(|it| format!("afterwards, {}", risks::summary(it, risks::NAMES_MAX)))
+fn new_risks(request: &PreviewRequest, view: &PreviewView) -> impl Iterator<Item = String> {
+    let when = if matches!(request, PreviewRequest::RollingMaintenance { .. }) {
+        "during the maintenance"
+    } else {
+        "afterwards"
+    };
+    let all = view
+        .risks
+        .iter()
+        .map(move |it| format!("{when}, {}", risks::summary(it, risks::NAMES_MAX)));
+    all.chain(view.obstacles.iter().cloned())
 }

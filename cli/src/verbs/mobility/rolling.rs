@@ -1,5 +1,6 @@
 //! `berth cluster rolling`: starts, watches and steers the rolling maintenance of a cluster.
 
+use super::preview;
 use crate::verbs::connection::Connection;
 use crate::verbs::get::watch;
 use crate::verbs::output::{self, Format};
@@ -7,8 +8,8 @@ use anyhow::Result;
 use berth_cli_base::units::{self, parse_seconds, parse_word};
 use berth_client::WriteOptions;
 use berth_client::view::{
-    HostPhase, RollingAction, RollingHostRequest, RollingHostView, RollingPatch, RollingRequest,
-    RollingView,
+    HostPhase, PreviewRequest, RollingAction, RollingHostRequest, RollingHostView, RollingPatch,
+    RollingRequest, RollingView,
 };
 
 /// Drain a cluster's hosts in turn, for a tool to work on.
@@ -41,6 +42,9 @@ pub enum Verb {
         /// Drain one host at a time even if the cluster then lacks its failover capacity.
         #[arg(long)]
         use_failover_capacity: bool,
+        /// Show the moves and the risks that they add, and change nothing.
+        #[arg(long)]
+        dry_run: bool,
     },
     /// Show the state of the maintenance, and the hosts that are out of service or skipped.
     Status {
@@ -99,11 +103,21 @@ pub async fn run(verb: Verb) -> Result<()> {
         (target.connection.client()?, &target.cluster, target.connection.output);
     let options = &WriteOptions::NONE;
     let view = match verb {
-        Verb::Start { hosts, parallel, timeout, settle, use_failover_capacity, .. } => {
+        Verb::Start {
+            hosts, parallel, timeout, settle, use_failover_capacity, dry_run, ..
+        } => {
             let mut request = RollingRequest::default();
             request.hosts = Some(hosts).filter(|hosts| !hosts.is_empty());
             (request.timeout_seconds, request.settle_seconds) = (timeout, settle);
             (request.parallel, request.use_failover_capacity) = (parallel, use_failover_capacity);
+            let operation = PreviewRequest::RollingMaintenance {
+                cluster: cluster.clone(),
+                options: request.clone(),
+            };
+            if dry_run {
+                return preview::show(&client, &operation, format).await;
+            }
+            preview::warn(&client, &operation).await;
             client.start_rolling_maintenance(cluster, &request, options).await
         }
         Verb::Status { watch: false, .. } => client.rolling_maintenance(cluster).await,

@@ -422,6 +422,9 @@ impl VmActor {
         }));
         let unstall = async move { machine.unstall().await };
         context.spawn(unstall.into_actor(self).map(|stalled, actor, context| {
+            if let Ok(is_stalled) = stalled {
+                actor.disk_error.send_replace(is_stalled);
+            }
             if matches!(stalled, Ok(true)) {
                 let (container, directory) =
                     (actor.settings.container, actor.settings.directory.display());

@@ -65,6 +65,7 @@ pub fn spawn(
     let (phase, phase_end) =
         watch::channel(if adopted { VmPhase::Adopting } else { VmPhase::Preparing });
     let (frozen, frozen_end) = watch::channel(false);
+    let disk_error = watch::Sender::new(false);
     let (attached, attached_end) = watch::channel(None);
     let (health, health_end) = watch::channel(HealthReport::default());
     let (machine, machine_end) = watch::channel(None);
@@ -77,6 +78,7 @@ pub fn spawn(
         phase: phase_end,
         owner: owner.subscribe(),
         frozen: frozen_end,
+        disk_error: disk_error.subscribe(),
         attached: attached_end,
         halts: Arc::default(),
         health: health_end,
@@ -112,6 +114,7 @@ pub fn spawn(
         timestamps: PhaseTimestamps::default(),
         phase,
         frozen,
+        disk_error,
         attachments: None,
         leases: NicLeases::default(),
         attached,
@@ -165,6 +168,7 @@ struct VmActor {
     phase: watch::Sender<VmPhase>,
     /// Whether the container is frozen, as last reported by the guest agent.
     frozen: watch::Sender<bool>,
+    disk_error: watch::Sender<bool>,
     /// The network attachments with which the guest is configured.
     attachments: Option<Attachments>,
     leases: NicLeases,

@@ -87,6 +87,7 @@ impl Fleet {
         change(&mut after);
         self.follow_task(at, &before, &mut after);
         self.follow_admission(&before, &mut after);
+        self.follow_quota(&before, &mut after);
         after.meta.modified = at.index;
         self.container_out(at.index, &before, Some(&after));
         self.container_in(at.index, &after, Some(&before));
@@ -216,6 +217,9 @@ impl Fleet {
     /// Adds the allocations of `vm` to the fleet's totals, or subtracts them. `other` is the same
     /// VM on the other side of a change; allocations that are identical in both are skipped.
     fn account_container(&mut self, vm: &ContainerVm, other: Option<&ContainerVm>, way: Way) {
+        if let Some(Resources { cpu, memory }) = vm.extension.quota_claim() {
+            self.account_usage(vm.endpoint(), Usage { cpu, memory, ..Usage::default() }, way);
+        }
         let allocation = HostAllocation::of(vm).filter(|allocation| {
             !other.and_then(HostAllocation::of).is_some_and(|other| allocation.same(&other))
         });

@@ -5,8 +5,10 @@
 //! Does not: count a container VM that a client has stopped, or whose process has ended by itself.
 
 use super::Fleet;
+use super::container::restarts::PAUSE_UNASKED_MS;
 use berth_model::availability::{Finding, Incident, RecoveryState};
 use berth_model::{ContainerId, ContainerVm, EndpointId, VmState};
+use berth_wire::planted::{self, Bug};
 use std::collections::BTreeMap;
 
 /// A container VM counts as being in a restart loop after this many consecutive restarts.
@@ -27,6 +29,8 @@ pub enum Downtime {
     Unplaced,
     /// The VM keeps exiting, and is waiting for its next restart.
     Restarting,
+    /// The VM is stopped until its host is back from a shutdown.
+    Frozen,
 }
 
 impl Downtime {
@@ -39,6 +43,7 @@ impl Downtime {
             Downtime::Failed => "failed",
             Downtime::Unplaced => "unplaced",
             Downtime::Restarting => "restarting",
+            Downtime::Frozen => "frozen",
         }
     }
 
@@ -71,12 +76,14 @@ impl Fleet {
         };
         let due = self.indexes.restarts.iter().filter_map(|(_, id)| self.container(*id));
         let looping = due.filter(|vm| vm.restarts.count >= RESTART_LOOP_MIN);
+        let frozen = self.frozen().filter(|_| !planted::is(Bug::FrozenCountsAsUp));
         let all = self
             .on_unresponsive_hosts()
             .chain(self.recovering().map(|vm| (vm, Downtime::Recovering)))
             .chain(self.failed_recoveries().map(|vm| (vm, Downtime::Failed)))
             .chain(self.unplaced().filter(is_refused).map(|vm| (vm, Downtime::Unplaced)))
-            .chain(looping.map(|vm| (vm, Downtime::Restarting)));
+            .chain(looping.map(|vm| (vm, Downtime::Restarting)))
+            .chain(frozen.map(|vm| (vm, Downtime::Frozen)));
         let mut down: BTreeMap<ContainerId, _> = BTreeMap::new();
         for (vm, reason) in all.filter(|(vm, _)| is_visible(owner, vm)) {
             down.entry(vm.id).or_insert((vm, reason));
@@ -84,6 +91,14 @@ impl Fleet {
         let mut down: Vec<_> = down.into_values().collect();
         down.sort_by_key(|(vm, reason)| (*reason, vm.meta.created));
         down
+    }
+
+    /// Returns the error of a start that has failed for good after berth had stopped the container VM, as it
+    /// does for a shutdown or a cold migration.
+    pub fn failed_restart(vm: &ContainerVm) -> Option<&str> {
+        let VmState::Exited { exit, started_at: None, .. } = &vm.state else { return None };
+        let is_final = vm.restarts.pause_ms == PAUSE_UNASKED_MS && vm.restarts.due.is_none();
+        (is_final && vm.task().is_none() && !exit.error.is_empty()).then_some(&exit.error)
     }
 
     /// The number of `owner`'s container VMs in each state. VMs on unresponsive hosts count as

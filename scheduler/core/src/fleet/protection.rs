@@ -1,10 +1,12 @@
-//! Applies the commands that move reservations and accept risks.
+//! Applies the commands that clear drained hosts, accept risks and record the reports of schedulers.
 
 use super::admit::invalid;
 use super::{ApplyContext, Fleet};
 use berth_model::change::Answer;
 use berth_model::protection::ProtectionCommand;
-use berth_model::{Change, Record, Setting};
+use berth_model::self_check::SchedulerReport;
+use berth_model::{Change, Host, Record, Setting, SettingKind};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 const ACCEPTED_MAX: usize = 4096;
@@ -12,6 +14,40 @@ const ACCEPTED_MAX: usize = 4096;
 impl Fleet {
     pub fn is_risk_accepted(&self, id: &str) -> bool {
         self.extension(&Record::Cell).accepted_risks().is_some_and(|all| all.contains(id))
+    }
+
+    /// A scheduler whose report is empty has no entry.
+    pub fn scheduler_reports(&self) -> &BTreeMap<u64, SchedulerReport> {
+        static NONE: BTreeMap<u64, SchedulerReport> = BTreeMap::new();
+        self.extension(&Record::Cell).scheduler_reports().unwrap_or(&NONE)
+    }
+
+    /// Whether each scheduler could power the host off if it were the leader.
+    pub(crate) fn has_fence_command(&self, host: &Host) -> bool {
+        let all = self.scheduler_reports();
+        !all.is_empty()
+            && self
+                .published_replicas()
+                .all(|id| all.get(&id).is_some_and(|it| it.fenced_hosts.contains(&host.facts.name)))
+    }
+
+    fn put_scheduler_report(&mut self, replica: u64, report: SchedulerReport) {
+        let mut all = self.scheduler_reports().clone();
+        all.insert(replica, report);
+        self.store_scheduler_reports(all);
+    }
+
+    /// Drops the reports of the replicas that have left.
+    pub(super) fn prune_scheduler_reports(&mut self) {
+        self.store_scheduler_reports(self.scheduler_reports().clone());
+    }
+
+    fn store_scheduler_reports(&mut self, mut all: BTreeMap<u64, SchedulerReport>) {
+        all.retain(|id, it| self.replica_info(*id).is_some() && *it != SchedulerReport::default());
+        self.change_extension(self.at_present(), Record::Cell, |it| match all.is_empty() {
+            true => it.remove(SettingKind::SchedulerReports),
+            false => it.set(Setting::SchedulerReports(all.into())),
+        });
     }
 
     pub(super) fn apply_protection(
@@ -22,6 +58,11 @@ impl Fleet {
         match command {
             ProtectionCommand::MoveReservation { id, to } => self.move_reservation(at, id, to),
             ProtectionCommand::AcceptRisk { id, accepted } => self.accept_risk(at, id, accepted),
+            ProtectionCommand::EvictTask { id } => self.evict_task(at, id),
+            ProtectionCommand::ReportScheduler { replica, report } => {
+                self.put_scheduler_report(replica, report);
+                Ok(Change::SettingsChanged)
+            }
         }
     }
 

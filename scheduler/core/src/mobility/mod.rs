@@ -14,7 +14,7 @@
 //! required rules, and the last three do not worsen preferred rules. One call does a bounded amount
 //! of work, and almost none if there is nothing to do. State kept between calls can safely be lost.
 //!
-//! Does not: read a clock, or copy disks except for a drain, step 4 and [`Mover::plan_storage`].
+//! Does not: read a clock, or copy disks except for a drain, a spread over clusters, step 4 and [`Mover::plan_storage`].
 
 mod advice;
 mod balancer;
@@ -28,6 +28,7 @@ mod move_group;
 mod reservations;
 mod rolling;
 mod round;
+mod spread;
 mod storage_moves;
 #[cfg(test)]
 mod tests;
@@ -46,6 +47,7 @@ pub use usage::Usage;
 use crate::fleet::Fleet;
 use balancer::Balancer;
 use berth_model::availability::BalancingMode;
+use berth_model::protection::ProtectionCommand;
 use berth_model::{ClusterId, CommandBody, ContainerId, FeatureLevel, HostId, Timestamp};
 use cluster_moves::ClusterBalancer;
 use history::MigrationHistory;
@@ -75,6 +77,7 @@ pub struct Mover {
     /// as soon as it can.
     awaiting_replicas: BTreeSet<ContainerId>,
     topology: (u64, u64),
+    next_crowded: usize,
     balancers: BTreeMap<ClusterId, Balancer>,
     rolling: RollingPlanner,
     reservations: reservations::ReservationMover,
@@ -100,12 +103,24 @@ impl Mover {
         self.rolling.plan(fleet, &self.history, now)
     }
 
-    /// Returns the commands that move reservations off drained hosts. They must be applied in order.
-    pub fn plan_reservations(&mut self, fleet: &Fleet, now: Timestamp) -> Vec<CommandBody> {
+    /// Returns the commands that clear drained hosts of reservations, and of the tasks that have to stop.
+    /// They must be applied in order.
+    pub fn plan_clearing(&mut self, fleet: &Fleet, now: Timestamp) -> Vec<CommandBody> {
         if fleet.roll_call().is_some() {
             return Vec::new();
         }
-        self.reservations.plan(fleet, now)
+        let (mut commands, mut after) = (self.reservations.plan(fleet, now), None);
+        for vm in fleet.drains().flat_map(|(host, _)| fleet.placed_on(host)) {
+            if fleet.check_minimum(vm).is_ok()
+                && fleet.needs_eviction(vm)
+                && after.get_or_insert_with(|| fleet.clone()).project_eviction(vm.id)
+            {
+                commands.push(CommandBody::Protection(Box::new(ProtectionCommand::EvictTask {
+                    id: vm.id,
+                })));
+            }
+        }
+        commands
     }
 
     /// Returns the commands that start the moves of automatic storage balancing. They must be applied
@@ -176,7 +191,11 @@ impl Mover {
             self.attempt(round, (id, MovePurpose::MoveBack), Round::fail_back);
         }
         round.searches_left = SEARCHES_MAX;
-        for id in self.violations.crowded() {
+        let mut crowded = self.violations.crowded();
+        // Tasks that cannot move must not use up the searches of every call.
+        self.next_crowded = (self.next_crowded + SEARCHES_MAX as usize) % crowded.len().max(1);
+        crowded.rotate_left(self.next_crowded);
+        for id in crowded {
             self.attempt(round, (id, MovePurpose::Spread), Round::spread);
         }
         round.searches_left = SEARCHES_MAX;

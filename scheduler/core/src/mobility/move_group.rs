@@ -285,7 +285,10 @@ impl MoveGroup {
             match self.screen(host, LoadBasis::Now) {
                 Ok(moves) if moves.is_empty() => {}
                 Ok(moves) => {
-                    let score = scan::fill_score(fleet, &guides, host, self.charge_on(host)).key();
+                    let score = match fleet.is_reserved_for_failover(host) {
+                        true => u64::MAX,
+                        false => scan::fill_score(fleet, &guides, host, self.charge_on(host)).key(),
+                    };
                     let penalty = self.penalty_at(|_| Some(host));
                     let needs_copy = |one: &&MoveGroupMember| {
                         let own = moves.iter().find(|it| it.container == one.candidate.vm.id);

@@ -48,7 +48,9 @@ impl ReservationMover {
             self.searched_at.insert(held.id, now);
             let after = after.get_or_insert_with(|| fleet.clone());
             let freed = after.without(&[Victim::Reservation(held.id)]);
-            let to = scan::decide(&freed, &Guides::default(), &query_for(fleet, held))?;
+            let query = query_for(fleet, held);
+            let to = scan::decide(&freed, &Guides::default(), &query)
+                .or_else(|| scan::decide_last_resort(&freed, &query))?;
             after.project_reservation(held.id, to.clone()).ok()?;
             Some(CommandBody::Protection(Box::new(ProtectionCommand::MoveReservation {
                 id: held.id,
@@ -65,6 +67,7 @@ fn query_for<'a>(fleet: &Fleet, held: &'a Reservation) -> PlacementQuery<'a> {
     let within = cluster.and_then(|it| it.drain.as_ref().map_or(Some(it.id), |drain| drain.to));
     PlacementQuery {
         recovers: true,
+        holds_quota: true,
         within,
         ..PlacementQuery::hold(held.meta.endpoint, &held.wish)
     }

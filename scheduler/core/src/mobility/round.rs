@@ -12,8 +12,7 @@ use super::move_group::{MoveGroup, MoveInitiator, MoveTarget, host_penalty, larg
 use super::violations::misplacement;
 use super::{group_move, later};
 use crate::fleet::{Fleet, datastores_of_vm, immovable};
-use crate::placement::failover_capacity::{FailoverCapacity, MemberSpec};
-use berth_model::mobility::Manner;
+use crate::placement::failover_capacity::{FailoverCapacity, Margins, MemberSpec};
 use berth_model::mobility::{Cause, DiskMove, MigrationBlocker, MigrationReason, Move};
 use berth_model::system_vm::DRAIN_WAIT_MS;
 use berth_model::{
@@ -62,6 +61,7 @@ pub(super) struct Round<'a> {
     /// and the capacity held on both hosts. `None` if this planning pass ignores when a migration
     /// could start.
     in_flight: Option<Fleet>,
+    margins: Margins,
     pub proposals: Vec<MoveProposal>,
     pub searches_left: u32,
     /// Once this returns true, no further search starts.
@@ -102,6 +102,7 @@ impl<'a> Round<'a> {
             now,
             projected,
             in_flight: None,
+            margins: Margins::default(),
             proposals,
             searches_left: max_searches,
             is_cancelled: &|| false,
@@ -111,6 +112,16 @@ impl<'a> Round<'a> {
     /// Plans a move off a host that is being drained.
     pub fn drain(&mut self, id: ContainerId, host: HostId) -> MoveAttempt {
         if self.host_of(id) != Some(host) {
+            return MoveAttempt::NotNeeded;
+        }
+        if let Some(vm) =
+            self.projected.container(id).filter(|vm| self.projected.needs_eviction(vm))
+        {
+            if let Err(why) = self.projected.check_minimum(vm) {
+                return MoveAttempt::Stuck(immovable(vm, why));
+            }
+            // `Mover::plan_clearing` stops it.
+            self.projected = self.projected.without(&[Victim::ContainerVm(id)]);
             return MoveAttempt::NotNeeded;
         }
         let name = self.fleet.host(host).map_or("", |host| host.facts.name.as_str());
@@ -159,26 +170,6 @@ impl<'a> Round<'a> {
             target.penalty.hosts < now.hosts && target.penalty.all <= now.all
         };
         self.search(id, reason, is_preferred, is_better)
-    }
-
-    /// Plans the live migration of a task that spreads its service's replicas better. A task with companions
-    /// stays, because the penalty of a group does not count its members against each other.
-    pub fn spread(&mut self, id: ContainerId) -> MoveAttempt {
-        if self.searches_left == 0 {
-            return MoveAttempt::Deferred;
-        }
-        if !self.projected.is_crowded(id) {
-            return MoveAttempt::NotNeeded;
-        }
-        let is_better = |group: &MoveGroup, target: &MoveTarget| {
-            let now = group.penalty();
-            matches!(target.moves[..], [Move { manner: Manner::Live, .. }])
-                && group.ids().count() == 1
-                && target.penalty.spread < now.spread
-                && target.penalty.is_within(now)
-        };
-        let reason = MigrationReason::new(Cause::MoveBack, "its service prefers a wider spread");
-        self.search(id, reason, |round, host| round.is_settled(host.id), is_better)
     }
 
     /// Plans a move back to the host that the container VM left for maintenance.
@@ -319,7 +310,7 @@ impl<'a> Round<'a> {
         self.in_flight.as_ref().unwrap_or(self.fleet).migrations().any(|one| one.cluster == cluster)
     }
 
-    fn search(
+    pub fn search(
         &mut self,
         id: ContainerId,
         reason: MigrationReason,
@@ -381,7 +372,7 @@ impl<'a> Round<'a> {
         }
     }
 
-    fn propose_best_target(
+    pub fn propose_best_target(
         &mut self,
         group: &MoveGroup,
         targets: Vec<MoveTarget>,
@@ -414,6 +405,12 @@ impl<'a> Round<'a> {
             // of the search.
             if (group.is_copying() || matches!(reason.cause, Cause::Balance | Cause::MoveBack))
                 && let Err(why) = self.check_failover_capacity(&target)
+            {
+                return MoveAttempt::Stuck(immovable(&group.first().vm, why));
+            }
+            if reason.cause == Cause::Balance
+                && let Err(why) =
+                    self.margins.check(&self.projected, &after, group.first().cluster, target.host)
             {
                 return MoveAttempt::Stuck(immovable(&group.first().vm, why));
             }

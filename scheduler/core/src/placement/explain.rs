@@ -19,6 +19,19 @@ pub fn explain(fleet: &Fleet, query: &PlacementQuery<'_>, hosts_max: usize) -> E
     explain_with(fleet, query, hosts_max, true)
 }
 
+/// Like [`explain`], but suggests nothing, and skips the hosts that the request could never use.
+pub(crate) fn explain_briefly(fleet: &Fleet, query: &PlacementQuery<'_>) -> Explanation {
+    let (matched, mut explanation) = (query.matched(fleet), Explanation::default());
+    let mut judge = HostJudge::new(fleet, query, &matched);
+    let hosts = fleet.hosts_in(fleet.admission_bound(&query.admission_request(&matched), None));
+    for host in hosts.filter(|it| it.is_connected()) {
+        if let Err(refusal) = judge.admit(host) {
+            explanation.refuse(host.id, refusal);
+        }
+    }
+    explanation
+}
+
 /// Like [`explain`]. Searches for the smallest change, which costs the most, only if `suggests`.
 pub(crate) fn explain_with(
     fleet: &Fleet,

@@ -27,7 +27,7 @@ mod victims;
 
 pub use crate::fleet::admit::{AdmissionRequest, Delta, FILTERS, HostFilter, LoadBasis};
 pub use explain::explain;
-pub(crate) use explain::explain_with;
+pub(crate) use explain::{explain_briefly, explain_with};
 pub use guides::Guides;
 pub use index::{PlacementIndex, Ticket};
 pub use query::PlacementQuery;

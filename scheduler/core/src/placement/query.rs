@@ -32,6 +32,8 @@ pub struct PlacementQuery<'a> {
     pub seed: u64,
     /// The work was admitted earlier, so it may use the cluster's failover capacity.
     pub recovers: bool,
+    /// The endpoint's usage already includes the request.
+    pub holds_quota: bool,
     /// The cluster in which the container VM's host failed. That cluster's failover policy applies.
     pub lost_in: Option<ClusterId>,
     /// Limits the search for a host to this cluster. Unlike a cluster pin, the limit does not
@@ -71,6 +73,7 @@ impl<'a> PlacementQuery<'a> {
             instead_of: None,
             seed: 0,
             recovers,
+            holds_quota: false,
             lost_in: None,
             within: None,
             anchor: Anchor::None,
@@ -113,9 +116,16 @@ impl<'a> PlacementQuery<'a> {
             Some(datastore) => PlacementQuery::start(endpoint, demand, labels, image, datastore),
         };
         let (recovers, lost_in) = (fleet.is_admitted(vm), fleet.lost_in(vm.id));
-        let anchor = fleet.anchor_of(vm);
-        PlacementQuery { instead_of: vm.reservation, recovers, lost_in, anchor, ..query }
-            .with_id(vm.id.as_bytes())
+        let (anchor, holds_quota) = (fleet.anchor_of(vm), vm.extension.quota_claim().is_some());
+        PlacementQuery {
+            holds_quota,
+            instead_of: vm.reservation,
+            recovers,
+            lost_in,
+            anchor,
+            ..query
+        }
+        .with_id(vm.id.as_bytes())
     }
 
     /// The cluster to which the search is restricted, if any.
@@ -165,7 +175,7 @@ impl<'a> PlacementQuery<'a> {
     /// Converts the query to the input of the placement filters.
     pub fn admission_request(&self, matched: &'a MatchedRules) -> AdmissionRequest<'a> {
         AdmissionRequest {
-            endpoint: self.endpoint,
+            endpoint: if self.holds_quota { EndpointId::SYSTEM } else { self.endpoint },
             demand: self.demand,
             matched,
             image: self.image,

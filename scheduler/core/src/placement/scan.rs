@@ -39,11 +39,26 @@ pub fn decide_among(
     query: &PlacementQuery<'_>,
     wanted: impl Fn(HostId) -> bool,
 ) -> Option<Placement> {
+    let is_open = |host: &Host| !(query.recovers && fleet.is_reserved_for_failover(host));
+    best_of(fleet, guides, query, |host| wanted(host.id) && is_open(host))
+}
+
+/// Chooses one of the failover hosts that the other searches leave free.
+pub(crate) fn decide_last_resort(fleet: &Fleet, query: &PlacementQuery<'_>) -> Option<Placement> {
+    best_of(fleet, &Guides::default(), query, |host| fleet.is_reserved_for_failover(host))
+}
+
+fn best_of(
+    fleet: &Fleet,
+    guides: &Guides,
+    query: &PlacementQuery<'_>,
+    wanted: impl Fn(&Host) -> bool,
+) -> Option<Placement> {
     let matched = query.matched(fleet);
     let request = query.admission_request(&matched);
     let hosts = fleet.hosts_in(fleet.admission_bound(&request, query.within));
     let hosts = hosts.filter(|host| query.within.is_none_or(|only| only == host.cluster));
-    let admitted = hosts.filter(|host| wanted(host.id) && fleet.admit(host, &request).is_ok());
+    let admitted = hosts.filter(|host| wanted(host) && fleet.admit(host, &request).is_ok());
     let scored = admitted.filter_map(|host| {
         let chosen = datastore::choose(fleet, host, query, &matched)?;
         let score = host_score(fleet, guides, host, query, &matched, &chosen);

@@ -75,6 +75,8 @@ pub struct Planner {
     /// Number of a proposed plan whose effects the placement index cannot predict. No further
     /// decision is made until that plan's outcome is known.
     barrier: Option<u64>,
+    /// Refusals suggest no change, which is the costly part of an explanation.
+    pub(super) is_terse: bool,
 }
 
 impl Planner {
@@ -202,9 +204,9 @@ impl Planner {
         }
     }
 
-    /// Creates a planner for `fleet` that reuses an index without pending decisions.
+    /// Creates a planner for `fleet` that reuses an index without pending decisions. It suggests no changes.
     pub(crate) fn with_index(mut index: PlacementIndex, fleet: &Arc<Fleet>) -> Planner {
-        let mut planner = Planner::default();
+        let mut planner = Planner { is_terse: true, ..Planner::default() };
         index.sync(fleet);
         planner.begin(index, 0);
         planner

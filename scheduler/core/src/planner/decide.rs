@@ -98,7 +98,8 @@ impl Planner {
             .then_some(PlacementQuery { recovers: false, ..*query });
         let best = after_failures(index, query, vm)
             .or_else(|| index.decide_at_home(&as_new?))
-            .or_else(|| index.decide_at_home(query))?;
+            .or_else(|| index.decide_at_home(query))
+            .or_else(|| index.decide_last_resort(query))?;
         let planned = draft.restart_target(&self.open, vm).filter(|host| *host != best.host);
         planned.and_then(|host| index.decide_among(query, |id| id == host)).or(Some(best))
     }
@@ -247,7 +248,7 @@ impl Planner {
                 return false;
             }
             None => {
-                let explanation = draft.explain(&self.open, vm);
+                let explanation = draft.explain(&self.open, vm, self.is_terse);
                 draft.explained.insert(Arc::clone(&class), explanation.clone());
                 explanation
             }

@@ -4,7 +4,7 @@ use super::affinity_groups::AffinityGroups;
 use crate::fleet::Fleet;
 use crate::fleet::admit::Anchor;
 use crate::placement::failover_capacity::{FailoverCapacity, restart_targets};
-use crate::placement::{PlacementQuery, Ticket, explain};
+use crate::placement::{PlacementQuery, Ticket, explain, explain_briefly};
 use berth_model::command::{Decision, PlaceItem};
 use berth_model::service::{SLOT_LABEL, TASK_ID_LABEL, TASK_NAME_LABEL};
 use berth_model::{
@@ -30,6 +30,7 @@ pub(super) struct VmClass {
     reservation: Option<ReservationId>,
     lost_in: Option<ClusterId>,
     is_admitted: bool,
+    holds_quota: bool,
     anchor: Anchor,
     has_unused_delta: bool,
 }
@@ -185,9 +186,19 @@ impl DraftPlan {
         }
     }
 
-    pub fn explain(&mut self, open: &BTreeMap<u64, OpenPlan>, vm: &ContainerVm) -> Explanation {
+    pub fn explain(
+        &mut self,
+        open: &BTreeMap<u64, OpenPlan>,
+        vm: &ContainerVm,
+        is_terse: bool,
+    ) -> Explanation {
         let ahead = self.ahead(open);
-        explain(ahead, &PlacementQuery::of_container(ahead, vm), Explanation::HOSTS_MAX)
+        let query = PlacementQuery::of_container(ahead, vm);
+        if is_terse {
+            explain_briefly(ahead, &query)
+        } else {
+            explain(ahead, &query, Explanation::HOSTS_MAX)
+        }
     }
 
     /// The target host that the cluster's restart plan assigns to a container VM that is failing
@@ -262,6 +273,7 @@ pub(super) fn class_of(fleet: &Fleet, vm: &ContainerVm) -> VmClass {
         reservation: vm.reservation,
         lost_in: fleet.lost_in(vm.id),
         is_admitted: fleet.is_admitted(vm),
+        holds_quota: vm.extension.quota_claim().is_some(),
         anchor: fleet.anchor_of(vm),
         has_unused_delta: fleet.has_unused_delta(vm),
     }

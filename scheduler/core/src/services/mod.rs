@@ -16,7 +16,7 @@ mod status;
 #[cfg(test)]
 mod tests;
 
-pub use status::{ServiceStatus, status, task_problem};
+pub use status::{Degradation, ServiceStatus, degradation, status, task_problem};
 
 use crate::fleet::Fleet;
 use berth_model::service::{

@@ -3,7 +3,7 @@
 use super::slot::{Slot, TaskVm, slots_of};
 use crate::fleet::Fleet;
 use berth_model::service::{Service, TaskPhase, UpdateOrder};
-use berth_model::{ContainerVm, Explanation, Health, HostState, VmState};
+use berth_model::{ContainerVm, Explanation, Health, HostState, Timestamp, VmState};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceStatus {
@@ -16,6 +16,15 @@ pub struct ServiceStatus {
     /// The reason why the service does not converge. `None` while it only needs time.
     pub problem: Option<String>,
 }
+
+/// The state of a service that needs attention.
+pub struct Degradation {
+    pub problem: Option<String>,
+    pub is_critical: bool,
+}
+
+/// Age from which a task that has never been ready is a problem.
+const STALLED_MS: u64 = 300_000;
 
 pub fn status(fleet: &Fleet, service: &Service) -> ServiceStatus {
     let tasks: Vec<TaskVm<'_>> = fleet.tasks_of(service.id).filter_map(TaskVm::of).collect();
@@ -31,6 +40,31 @@ pub fn status(fleet: &Fleet, service: &Service) -> ServiceStatus {
         && !is_held(fleet, service);
     let problem = (!is_converged).then(|| problem(fleet, service, &tasks, required)).flatten();
     ServiceStatus { ready: fleet.ready_replicas(service.id), up_to_date, is_converged, problem }
+}
+
+/// Returns `None` if the service has all its replicas, or if its rollout only needs time.
+pub fn degradation(fleet: &Fleet, service: &Service, now: Timestamp) -> Option<Degradation> {
+    let (ready, wanted) = (fleet.ready_replicas(service.id), service.spec.replicas);
+    let is_rolling = service.state().is_some_and(|it| it.is_running());
+    if ready >= wanted && !is_rolling && !service.state().is_some_and(|it| it.is_paused()) {
+        return None;
+    }
+    let is_stalled = |vm: &ContainerVm| {
+        vm.task().is_some_and(|it| it.ready_at.is_none())
+            && !vm.has_ended()
+            && vm.meta.created_at.0 + STALLED_MS < now.0
+    };
+    let stall = || {
+        fleet
+            .tasks_of(service.id)
+            .any(is_stalled)
+            .then(|| "a task does not become ready".to_owned())
+    };
+    let (problem, is_down) =
+        (status(fleet, service).problem.or_else(stall), ready == 0 && wanted > 0);
+    let is_critical = problem.is_some() && (is_down || ready < service.spec.minimum());
+    // A stop-first rollout lacks replicas by design.
+    (!is_rolling || problem.is_some() || is_down).then_some(Degradation { problem, is_critical })
 }
 
 fn is_held(fleet: &Fleet, service: &Service) -> bool {

@@ -7,8 +7,10 @@
 //! Does not: propose commands, or predict concurrent changes.
 
 mod capacity;
+mod certainty;
 mod dry_run;
 mod moves;
+mod preview;
 pub mod protection;
 mod simulation;
 #[cfg(test)]
@@ -16,7 +18,8 @@ mod tests;
 
 pub use capacity::{AfterLoss, Capacity, CapacityScope};
 pub use dry_run::{Trial, trial};
-pub use moves::{Move, MoveSubject, Moves, Preview, preview};
+pub use moves::{Move, MoveSubject, Moves};
+pub use preview::{PlannedOperation, Preview, Stage, preview};
 
 use crate::fleet::Fleet;
 use berth_model::{ClusterId, EndpointId, HostId, PlacementSpec};

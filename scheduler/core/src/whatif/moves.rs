@@ -79,28 +79,17 @@ pub(super) fn lose(mut after: Simulation<'_>, hosts: &[HostId]) -> Moves {
 pub(super) fn drain(mut after: Simulation<'_>, hosts: &[HostId]) -> Moves {
     let fleet = &Arc::clone(&after.fleet);
     hosts.iter().for_each(|host| after.command(CommandBody::DrainHost { host: *host }));
-    finish_drain(fleet, after, hosts).moves
+    let mut moves = finish_drain(fleet, &mut after, hosts);
+    moves.extend(reservation_moves(after, hosts, false));
+    Moves { revision_index: fleet.index(), moves, suspended: BTreeSet::new() }
 }
 
-/// The predicted result of a planned operation.
-pub struct Preview {
-    pub moves: Moves,
-    pub after: Arc<Fleet>,
-}
-
-/// Simulates a command that drains or shuts down `hosts`.
-pub fn preview(
-    fleet: &Arc<Fleet>,
-    command: CommandBody,
+/// Runs the drains that have begun. Omits the reservations that stay.
+pub(super) fn finish_drain(
+    fleet: &Fleet,
+    after: &mut Simulation<'_>,
     hosts: &[HostId],
-    is_cancelled: &dyn Fn() -> bool,
-) -> Result<Preview, Rejection> {
-    let mut after = Simulation::of(Arc::clone(fleet)).unless(is_cancelled);
-    after.apply(berth_model::EndpointId::SYSTEM, command)?;
-    Ok(finish_drain(fleet, after, hosts))
-}
-
-fn finish_drain(fleet: &Fleet, mut after: Simulation<'_>, hosts: &[HostId]) -> Preview {
+) -> Vec<Move> {
     after.drain(hosts);
     let statuses =
         hosts.iter().filter_map(|host| drain_status(&after.fleet, *host, after.fleet.time()));
@@ -138,27 +127,36 @@ fn finish_drain(fleet: &Fleet, mut after: Simulation<'_>, hosts: &[HostId]) -> P
             blocker: None,
         })
     }));
-    moves.extend(reservation_moves(after, hosts, false));
-    Preview {
-        moves: Moves { revision_index: fleet.index(), moves, suspended: BTreeSet::new() },
-        after: last,
-    }
+    moves
 }
 
 /// Simulates the failovers from these hosts. Returns the clusters in which an operator would have to
 /// approve them.
 pub(super) fn fail_over(after: &mut Simulation<'_>, hosts: &[HostId]) -> BTreeSet<ClusterId> {
-    let hosts: BTreeSet<HostId> = hosts.iter().copied().collect();
-    hosts.iter().for_each(|host| after.command(CommandBody::HostSilent { host: *host }));
-    let incidents = hosts.iter().filter_map(|host| after.fleet.incident_of(*host));
-    let (numbers, mut clusters): (Vec<u64>, BTreeSet<ClusterId>) =
-        incidents.map(|incident| (incident.number, incident.cluster)).unzip();
-    clusters.retain(|cluster| !after.fleet.allows_automatic_moves(*cluster));
-    for incident in numbers {
-        after.command(CommandBody::DeclareDead { incident, proof: Proof::Operator });
-    }
+    let suspended = silence(after, hosts);
+    declare_dead(after, hosts);
+    suspended
+}
+
+/// The first half of [`fail_over`].
+pub(super) fn silence(after: &mut Simulation<'_>, hosts: &[HostId]) -> BTreeSet<ClusterId> {
+    after.commands(
+        BTreeSet::from_iter(hosts).into_iter().map(|host| CommandBody::HostSilent { host: *host }),
+    );
+    let clusters = hosts.iter().filter_map(|host| Some(after.fleet.incident_of(*host)?.cluster));
+    clusters.filter(|cluster| !after.fleet.allows_automatic_moves(*cluster)).collect()
+}
+
+pub(super) fn declare_dead(after: &mut Simulation<'_>, hosts: &[HostId]) {
+    let incidents =
+        BTreeSet::from_iter(hosts).into_iter().filter_map(|host| after.fleet.incident_of(*host));
+    let numbers: Vec<u64> = incidents.map(|incident| incident.number).collect();
+    after.commands(
+        numbers
+            .into_iter()
+            .map(|incident| CommandBody::DeclareDead { incident, proof: Proof::Operator }),
+    );
     after.run_until(|_| false);
-    clusters
 }
 
 /// The new placement of a container VM, if it has moved away from `from`.
@@ -178,6 +176,14 @@ fn container_moves(
     placed.dedup_by_key(|(vm, _)| vm.id);
     let reason = |id, from| {
         let vm = after.container(id)?;
+        if vm.state.charged().is_none()
+            && after.drain_of(from).is_some_and(|it| it.migrates())
+            && before.container(id).is_some_and(|it| before.needs_eviction(it))
+        {
+            return Some(Obstacle::Blocker(
+                "it stops until a host is free, because its service can spare it".to_owned(),
+            ));
+        }
         if let VmState::Waiting { refused: Some(explanation), .. } = &vm.state {
             return Some(Obstacle::NoHost(explanation.clone()));
         }

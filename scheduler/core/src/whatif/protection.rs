@@ -5,7 +5,8 @@
 //!
 //! Does not: follow the container VMs that a failover preempts.
 
-use super::moves::{arrival, fail_over};
+use super::certainty::Certainty;
+use super::moves::{arrival, declare_dead, silence};
 use super::simulation::Simulation;
 use crate::fleet::{Fleet, datastores_of_vm};
 use crate::placement::PlacementIndex;
@@ -16,6 +17,7 @@ use berth_model::{
 };
 use berth_wire::planted::{self, Bug};
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem::discriminant;
 use std::sync::Arc;
 
 /// Hosts that fail together.
@@ -25,6 +27,8 @@ pub struct Loss {
     pub hosts: Vec<HostId>,
     /// Whether no connected host would be left in the cell.
     pub is_total: bool,
+    /// Whether its cluster has no other hosts, not even out of service.
+    pub is_whole_cluster: bool,
 }
 
 /// The effect of a loss on a workload, from best to worst.
@@ -73,6 +77,25 @@ pub struct Protection {
     pub services: BTreeMap<ServiceId, Outcomes>,
 }
 
+impl Protection {
+    /// Keeps only the outcomes that are worse than they were in `before`. Another cause alone is not worse.
+    pub fn lowered_from(mut self, before: &Protection) -> Protection {
+        fn keep<K: Ord>(now: &mut BTreeMap<K, Outcomes>, before: &BTreeMap<K, Outcomes>) {
+            now.retain(|id, outcomes| {
+                outcomes.retain(|(loss, new)| {
+                    let old =
+                        before.get(id).into_iter().flatten().find(|(it, _)| it.scope == loss.scope);
+                    old.is_some_and(|(_, old)| old < new && discriminant(old) != discriminant(new))
+                });
+                !outcomes.is_empty()
+            });
+        }
+        keep(&mut self.vms, &before.vms);
+        keep(&mut self.services, &before.services);
+        self
+    }
+}
+
 /// Simulates every loss that includes one of the `wanted` hosts. The result is incomplete once `is_cancelled`
 /// returns true.
 pub fn assess(
@@ -80,47 +103,102 @@ pub fn assess(
     wanted: impl Fn(&Host) -> bool,
     is_cancelled: &dyn Fn() -> bool,
 ) -> Protection {
-    // A migrating VM counts on its target.
-    let fleet =
-        &if fleet.migrations().len() == 0 { Arc::clone(fleet) } else { Arc::new(fleet.settled()) };
-    let (mut protection, mut index) = (Protection::default(), None);
-    for loss in losses(fleet, wanted).into_iter().map(Arc::new).take_while(|_| !is_cancelled()) {
-        let vms =
-            || loss.hosts.iter().flat_map(|host| running_on(fleet, *host).map(|vm| (vm, *host)));
-        let mut failure = Failure {
-            before: fleet,
-            after: Arc::clone(fleet),
-            loss: &loss,
-            suspended: BTreeSet::new(),
+    let losses = Losses::of(fleet, wanted);
+    losses.protection(losses.judge(0.., is_cancelled))
+}
+
+/// The losses of an assessment, for callers that share the work among threads.
+pub struct Losses {
+    fleet: Arc<Fleet>,
+    all: Vec<Arc<Loss>>,
+}
+
+/// The outcomes for the container VMs of each loss, by the number of the loss.
+pub type Judgements = BTreeMap<usize, BTreeMap<ContainerId, Outcome>>;
+
+impl Losses {
+    pub fn of(fleet: &Arc<Fleet>, wanted: impl Fn(&Host) -> bool) -> Losses {
+        // A migrating VM counts on its target.
+        let fleet = if fleet.migrations().len() == 0 {
+            Arc::clone(fleet)
+        } else {
+            Arc::new(fleet.settled())
         };
-        if !loss.is_total {
-            let reused = index.take().unwrap_or_else(|| PlacementIndex::new(Arc::clone(fleet)));
-            let mut after =
-                Simulation::of(Arc::clone(fleet)).unless(is_cancelled).with_index(reused);
-            failure.suspended = fail_over(&mut after, &loss.hosts);
-            failure.after = Arc::clone(&after.fleet);
-            // An unfinished preemption still holds capacity in the index.
-            index = Some(after.into_index()).filter(|it| !it.has_tickets());
-        }
-        let (mut lost, mut services) = (BTreeMap::new(), BTreeSet::new());
-        for (vm, host) in vms() {
-            let outcome = failure.outcome(vm, host);
-            lost.insert(vm.id, outcome);
-            protection.vms.entry(vm.id).or_default().push((Arc::clone(&loss), outcome));
-            let clients = vm.spec.exported_volumes().flat_map(|(id, _)| fleet.volume_users(id));
-            services.extend(clients.chain([vm]).filter_map(|it| Some(it.task()?.service)));
-        }
-        for id in services {
-            let Some(outcome) = best_replica(fleet, id, &lost) else { continue };
-            let all = protection.services.entry(id).or_default();
-            match all.iter_mut().find(|(other, _)| other.scope == loss.scope) {
-                Some(worst) if worst.1 < outcome => *worst = (Arc::clone(&loss), outcome),
-                Some(_) => {}
-                None => all.push((Arc::clone(&loss), outcome)),
+        Losses { all: losses(&fleet, wanted).into_iter().map(Arc::new).collect(), fleet }
+    }
+
+    /// Stops at the first number that has no loss.
+    pub fn judge(
+        &self,
+        numbers: impl Iterator<Item = usize>,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Judgements {
+        let (fleet, mut index, mut certainty) = (&self.fleet, None, Certainty::of(&self.fleet));
+        let judge = |number| {
+            let loss: &Arc<Loss> = self.all.get(number).filter(|_| !is_cancelled())?;
+            let mut failure = Failure {
+                before: fleet,
+                after: Arc::clone(fleet),
+                loss,
+                suspended: BTreeSet::new(),
+                certain: BTreeSet::new(),
+            };
+            if !loss.is_total {
+                let mut after = Simulation::of(Arc::clone(fleet)).unless(is_cancelled);
+                failure.suspended = silence(&mut after, &loss.hosts);
+                match certainty.as_mut().and_then(|it| it.restarts(&after.fleet, &loss.hosts)) {
+                    Some(certain) => (failure.after, failure.certain) = (after.fleet, certain),
+                    None => failure.after = self.simulate(after, loss, &mut index),
+                }
+            }
+            let vms =
+                loss.hosts.iter().flat_map(|host| running_on(fleet, *host).map(|vm| (vm, *host)));
+            Some((number, vms.map(|(vm, host)| (vm.id, failure.outcome(vm, host))).collect()))
+        };
+        numbers.map_while(judge).collect()
+    }
+
+    fn simulate(
+        &self,
+        silent: Simulation<'_>,
+        loss: &Loss,
+        reused: &mut Option<PlacementIndex>,
+    ) -> Arc<Fleet> {
+        let mut index =
+            reused.take().unwrap_or_else(|| PlacementIndex::new(Arc::clone(&self.fleet)));
+        // Two simulations can have the same version of their topology, so the index must pass their origin.
+        index.sync(&self.fleet);
+        let mut after = silent.with_index(index);
+        declare_dead(&mut after, &loss.hosts);
+        let fleet = Arc::clone(&after.fleet);
+        // An unfinished preemption still holds capacity in the index.
+        *reused = Some(after.into_index()).filter(|it| !it.has_tickets());
+        fleet
+    }
+
+    pub fn protection(&self, judgements: Judgements) -> Protection {
+        let (fleet, mut protection) = (&*self.fleet, Protection::default());
+        for (number, lost) in judgements {
+            let (loss, mut services) = (Arc::clone(&self.all[number]), BTreeSet::new());
+            for (vm, outcome) in
+                lost.iter().filter_map(|(id, it)| Some((fleet.container(*id)?, *it)))
+            {
+                protection.vms.entry(vm.id).or_default().push((Arc::clone(&loss), outcome));
+                let clients = vm.spec.exported_volumes().flat_map(|(id, _)| fleet.volume_users(id));
+                services.extend(clients.chain([vm]).filter_map(|it| Some(it.task()?.service)));
+            }
+            for id in services {
+                let Some(outcome) = best_replica(fleet, id, &lost) else { continue };
+                let all = protection.services.entry(id).or_default();
+                match all.iter_mut().find(|(other, _)| other.scope == loss.scope) {
+                    Some(worst) if worst.1 < outcome => *worst = (Arc::clone(&loss), outcome),
+                    Some(_) => {}
+                    None => all.push((Arc::clone(&loss), outcome)),
+                }
             }
         }
+        protection
     }
-    protection
 }
 
 /// A replica fares as badly as the worst of its task and that task's file servers.
@@ -166,9 +244,22 @@ fn losses(fleet: &Fleet, wanted: impl Fn(&Host) -> bool) -> Vec<Loss> {
     let matters = |id: &HostId| {
         fleet.host(*id).is_some_and(&wanted) && running_on(fleet, *id).next().is_some()
     };
+    let is_whole_cluster = |scope: &Scope, hosts: &[HostId]| {
+        let first = hosts.first().and_then(|id| fleet.host(*id));
+        first.is_none_or(|first| {
+            fleet
+                .hosts_of(first.cluster)
+                .all(|it| fleet.bucket(it, scope) == fleet.bucket(first, scope))
+        })
+    };
     let groups = groups.into_iter().filter(|(_, hosts)| hosts.iter().any(matters));
     let mut all: Vec<_> = groups
-        .map(|((_, scope), hosts)| Loss { scope, is_total: hosts.len() == connected, hosts })
+        .map(|((_, scope), hosts)| Loss {
+            is_whole_cluster: is_whole_cluster(&scope, &hosts),
+            scope,
+            is_total: hosts.len() == connected,
+            hosts,
+        })
         .collect();
     all.sort_by_key(|loss| {
         (loss.scope != Scope::Host, loss.scope == Scope::Cluster, loss.hosts.len())
@@ -182,6 +273,8 @@ struct Failure<'a> {
     after: Arc<Fleet>,
     loss: &'a Loss,
     suspended: BTreeSet<ClusterId>,
+    /// The container VMs that restart, although `after` does not show it.
+    certain: BTreeSet<ContainerId>,
 }
 
 impl Failure<'_> {
@@ -189,7 +282,7 @@ impl Failure<'_> {
         let Some(home) = self.before.host(host) else {
             return Outcome::StaysDown(Cause::NoOtherHost);
         };
-        if arrival(&self.after, vm.id, host).is_none() {
+        if !self.certain.contains(&vm.id) && arrival(&self.after, vm.id, host).is_none() {
             let cause = self.cause(vm, home);
             let is_ignored = cause == Cause::Capacity && planted::is(Bug::RiskIgnoresCapacity);
             return if is_ignored { Outcome::Restarts } else { Outcome::StaysDown(cause) };
@@ -202,6 +295,7 @@ impl Failure<'_> {
         } else if self.suspended.contains(&home.cluster) {
             Outcome::Waits(Wait::Brake)
         } else if needs_lease
+            && !self.before.has_fence_command(home)
             && !datastores_of_vm(vm)
                 .iter()
                 .any(|id| self.before.hosts_at(*id).any(|it| self.survives(it)))
@@ -230,7 +324,10 @@ impl Failure<'_> {
             return Cause::NoOtherHost;
         }
         let now = after.container(vm.id).unwrap_or(vm);
-        let blocker = after.incident_of(home.id).and_then(|it| after.rescue(it, now).err());
+        let blocker = now
+            .state
+            .charged()
+            .and_then(|_| after.next_datastore(now, &HaPolicy::of(&now.spec), home.id).err());
         let volumes = now.spec.demand.disks.iter().filter_map(|disk| disk.datastore);
         let lost_disk =
             volumes.chain(now.datastore).find(|id| !before.hosts_at(*id).any(is_target));

@@ -8,10 +8,12 @@ use crate::mobility::Mover;
 use crate::placement::PlacementIndex;
 use crate::planner::{PlanOutcome, Planner};
 use berth_model::change::Answer;
+
 use berth_model::command::{Decision, Planned, Principal};
 use berth_model::disk_copy::DiskCopyReport;
 use berth_model::migration::MigrationCost;
 use berth_model::mobility::Manner;
+use berth_model::volume::{JobReport, JobState};
 use berth_model::{
     Change, Command, CommandBody, ContainerId, ContainerVm, EndpointId, Exit, Fact, Health, HostId,
     HostState, RequestId, Timestamp, Victim, VmState,
@@ -25,7 +27,7 @@ const STEP_MS: u64 = 1000;
 const PAUSE_MS: u64 = 3_600_000;
 /// Maximum number of simulation steps, as a guard against endless loops. Real failovers and drains
 /// take a few steps per wave of restarts or moves.
-const STEPS_MAX: u32 = 10_000;
+pub(super) const STEPS_MAX: u32 = 10_000;
 
 pub(super) struct Simulation<'a> {
     pub fleet: Arc<Fleet>,
@@ -37,7 +39,7 @@ pub(super) struct Simulation<'a> {
     time: Timestamp,
     /// Container VMs for which the simulated nodes may have a state change to report.
     changed: BTreeSet<ContainerId>,
-    is_cancelled: &'a dyn Fn() -> bool,
+    pub is_cancelled: &'a dyn Fn() -> bool,
 }
 
 impl<'a> Simulation<'a> {
@@ -76,7 +78,44 @@ impl<'a> Simulation<'a> {
 
     /// Applies an operator's command. A rejected command changes nothing, as in the real cell.
     pub fn command(&mut self, body: CommandBody) {
-        let _ = self.apply(EndpointId::SYSTEM, body);
+        self.commands([body]);
+    }
+
+    /// Like `command` for each, but copies the changed parts of the fleet only once.
+    pub fn commands(&mut self, all: impl IntoIterator<Item = CommandBody>) {
+        let before = Arc::clone(&self.fleet);
+        for body in all {
+            let command = Command::new(
+                Principal::Local,
+                EndpointId::SYSTEM,
+                RequestId::from_bytes([0; 16]),
+                body,
+            );
+            let fleet = Arc::make_mut(&mut self.fleet);
+            let _ = fleet.apply(fleet.index() + 1, self.time, command);
+        }
+        self.changed.extend(self.fleet.containers_changed(&before).map(|(id, _)| id));
+    }
+
+    /// Lets the nodes finish the open migrations and volume jobs, and delete the disks that these leave.
+    pub fn finish_moves(&mut self) {
+        self.changed.extend(self.fleet.migrations().map(|it| it.container));
+        while self.report() {}
+        // A volume's move is followed by its clean-up.
+        for _ in 0..2 {
+            let fleet = Arc::clone(&self.fleet);
+            self.commands(fleet.busy_volumes().filter_map(|volume| {
+                let report = Box::new(JobReport {
+                    state: JobState::Done { note: String::new() },
+                    snapshots: None,
+                });
+                Some(CommandBody::TellVolumeJob {
+                    id: volume.id,
+                    since: volume.job.as_ref()?.since,
+                    report,
+                })
+            }));
+        }
     }
 
     /// Runs the planner once. Returns whether it had any work.
@@ -135,7 +174,7 @@ impl<'a> Simulation<'a> {
                 self.changed.extend(proposal.moves.iter().map(|one| one.container));
                 is_busy |= self.apply(EndpointId::SYSTEM, proposal.command()).is_ok();
             }
-            for command in mover.plan_reservations(&self.fleet, now) {
+            for command in mover.plan_clearing(&self.fleet, now) {
                 is_busy |= self.apply(EndpointId::SYSTEM, command).is_ok();
             }
             let is_empty = |host: &HostId| self.fleet.placed_on(*host).next().is_none();
@@ -213,9 +252,9 @@ impl<'a> Simulation<'a> {
             }));
             reports.entry(source).or_default().push(Fact::Discarded { container });
         }
-        reports
-            .into_iter()
-            .for_each(|(host, facts)| self.command(CommandBody::Observe { host, facts }));
+        self.commands(
+            reports.into_iter().map(|(host, facts)| CommandBody::Observe { host, facts }),
+        );
         has_any
     }
 

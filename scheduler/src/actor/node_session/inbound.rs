@@ -7,6 +7,7 @@ use crate::actor::dispatcher::{LeasesObserved, NodeActivity};
 use crate::actor::reports::take_reports;
 use actix::{ActorFutureExt as _, AsyncContext as _, Context, WrapFuture as _};
 use berth_model::command::{CommandBody, Principal};
+use berth_model::self_check::CHECKS_LABEL;
 use berth_model::session::{FromNode, FromScheduler};
 use std::time::Duration;
 
@@ -18,6 +19,7 @@ const REPORTS_MAX: usize = 256;
 const ROLL_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time after which a host answers the roll call although a scan keeps failing.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(120);
+const HEARTBEATS_PER_TIME: u64 = 10;
 const SCAN_POLL: Duration = Duration::from_millis(200);
 
 impl NodeSession {
@@ -27,6 +29,11 @@ impl NodeSession {
         match message {
             FromNode::Heartbeat { sequence } if self.state == NodeSessionState::Registered => {
                 self.send(FromScheduler::Heard { sequence }, context);
+                if sequence % HEARTBEATS_PER_TIME == 1
+                    && self.facts.labels.contains_key(CHECKS_LABEL)
+                {
+                    self.send(FromScheduler::Time(clock::wall()), context);
+                }
                 self.send_deferred_directory(context);
             }
             FromNode::Heartbeat { .. } | FromNode::Obeyed { .. } => {}

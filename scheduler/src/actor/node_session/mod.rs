@@ -64,6 +64,7 @@ pub(super) struct NodeSessionContext {
     pub usage_reports: tokio::sync::mpsc::Sender<HostUsageReport>,
     pub silent_after: Duration,
     pub key_file: KeyFile,
+    pub rejections: super::self_check::Rejections,
 }
 
 pub(super) struct NodeSession {
@@ -212,6 +213,7 @@ impl NodeSession {
             Err(ProposeFailure::Rejected(rejection)) => {
                 tracing::warn!(host = %actor.host, %rejection, "registration refused");
                 actor.shared.metrics.registrations_refused.inc();
+                actor.shared.rejections.add(actor.host, &actor.facts.name, &rejection.to_string());
                 actor.send(FromScheduler::Refused { reason: rejection.to_string() }, context);
                 actor.end("closed", context);
                 actor.state = NodeSessionState::Refused;
@@ -244,6 +246,7 @@ impl NodeSession {
             u64::try_from(self.shared.silent_after.as_millis()).unwrap_or(u64::MAX);
         self.send(FromScheduler::Welcome { cell, incarnation, silent_after_ms }, context);
         self.state = NodeSessionState::Registered;
+        self.shared.rejections.remove(self.host);
         tracing::info!(host = %self.host, name = %self.facts.name, "node registered");
         self.refresh(context);
         self.record_facts(context);

@@ -244,6 +244,7 @@ impl Session {
                         | FromScheduler::Schedulers(_)
                         | FromScheduler::HostRanges(_)
                         | FromScheduler::Secrets(_)
+                        | FromScheduler::Time(_)
                         | FromScheduler::Services(_)
                         | FromScheduler::Watch(_),
                     ) => None,

@@ -146,6 +146,7 @@ impl Node {
                 | FromScheduler::Directory(_)
                 | FromScheduler::HostRanges(_)
                 | FromScheduler::Secrets(_)
+                | FromScheduler::Time(_)
                 | FromScheduler::Services(_)
                 | FromScheduler::Watch(_),
             ) => Err(SimulatedSessionEnd::Lost("addressed before the welcome".to_owned())),
@@ -225,6 +226,7 @@ impl Node {
             | FromScheduler::Schedulers(_)
             | FromScheduler::HostRanges(_)
             | FromScheduler::Secrets(_)
+            | FromScheduler::Time(_)
             | FromScheduler::Services(_) => {}
             FromScheduler::Directory(update) => host.update_directory(*update),
             FromScheduler::Watch(watch) => self.watch = Some(*watch),

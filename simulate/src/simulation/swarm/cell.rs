@@ -46,6 +46,9 @@ pub struct Cell {
     pub services: Services,
     /// The container VMs that a client has started and not stopped.
     pub should_run: BTreeSet<ContainerId>,
+    /// The container VMs that have had a host, and have been neither stopped nor preempted since.
+    pub admitted: BTreeSet<ContainerId>,
+    pub starts_unhealthy: bool,
     /// Stops the leader from starting migrations on its own, while an operator applies the leader's
     /// balancing recommendations manually.
     pub is_mover_paused: bool,
@@ -73,6 +76,8 @@ impl Cell {
             outages: Outages::default(),
             services: Services::default(),
             should_run: BTreeSet::new(),
+            admitted: BTreeSet::new(),
+            starts_unhealthy: seed % 2 == 1,
             is_mover_paused: false,
             backups: Vec::new(),
             is_restored: false,
@@ -92,6 +97,7 @@ impl Cell {
             outages: self.outages.clone(),
             services: self.services.clone(),
             should_run: self.should_run.clone(),
+            admitted: self.admitted.clone(),
             backups: Vec::new(),
             planner: Planner::default(),
             mover: Mover::default(),
@@ -145,6 +151,7 @@ impl Cell {
         let step = Step { before, after, index, command: &command, answer: &answer, events: &[] };
         let broken = capacity::check(&step).or_else(|| quotas::check(&step));
         broken.or_else(|| volumes::check(&step)).map_or(Ok(()), Err)?;
+        properties::follow_admission(&mut self.admitted, &step);
         properties::check_step(self, &step)?;
         host_groups::check_claims(self)?;
         Ok(answer)
@@ -172,9 +179,9 @@ impl Cell {
             host_groups::run_tool(self)?;
             let steps = self.mover.plan_rolling(&self.fleet, Timestamp(self.now));
             host_groups::advance(self, steps)?;
-            for command in self.mover.plan_reservations(&self.fleet, Timestamp(self.now)) {
+            for command in self.mover.plan_clearing(&self.fleet, Timestamp(self.now)) {
                 let rejected =
-                    |why| format!("agreement: apply rejects the move of a reservation: {why}");
+                    |why| format!("agreement: apply rejects a step that clears a host: {why}");
                 self.apply(command)?.map_err(rejected)?;
             }
             let moves =

@@ -33,7 +33,7 @@ pub fn act(cell: &mut Cell) -> Result<(), Violation> {
             CommandBody::ChangeSettings { record, set, remove: Vec::new() }
         }
         20..23 => return move_disks(cell),
-        23 | 24 => return fill_datastore(cell),
+        23 | 24 => return fill_datastore(cell, 5),
         25.. => {
             let Some(endpoint) = cell.pick(fleet.endpoints()) else { return Ok(()) };
             let limits = DiskLimits::from_rates([Some(1 << 20), None, Some(100), None]);
@@ -95,8 +95,8 @@ fn move_disks(cell: &mut Cell) -> Result<(), Violation> {
     cell.require(EndpointId::SYSTEM, CommandBody::MigrateDisks { moves, reason, disks })
 }
 
-/// Makes the hosts of a datastore report it as 95 % full.
-fn fill_datastore(cell: &mut Cell) -> Result<(), Violation> {
+/// Makes the hosts of a datastore report that only `percent` of it is free.
+pub fn fill_datastore(cell: &mut Cell, percent: u64) -> Result<(), Violation> {
     let fleet = Arc::clone(&cell.fleet);
     let Some(datastore) = cell.pick(fleet.datastores()) else { return Ok(()) };
     for host in fleet.hosts_at(datastore.id).filter(|it| it.is_connected()) {
@@ -107,7 +107,7 @@ fn fill_datastore(cell: &mut Cell) -> Result<(), Violation> {
         facts
             .datastores
             .entry(datastore.id)
-            .and_modify(|it| it.free = berth_model::Bytes(it.capacity.0 / 20));
+            .and_modify(|it| it.free = berth_model::Bytes(it.capacity.0 * percent / 100));
         drop(cell.apply(CommandBody::HostSeen { host: host.id, facts })?);
     }
     Ok(())

@@ -12,6 +12,7 @@
 //! A run has several rounds. Each has random requests and faults, and then a calm phase in which
 //! the cell must settle. Hosts may stay dead or drained during the calm phase. The cell's
 //! predictions are then tested on forks of the cell. In most runs, a last round adds services.
+//! In half of the runs, each round begins with [`trouble`].
 //!
 //! Does not: simulate leases, networks or replication. A fence command confirms each dead host. The
 //! outage and group simulations test those parts.
@@ -30,6 +31,7 @@ mod services;
 #[cfg(test)]
 mod tests;
 mod topology;
+mod trouble;
 mod workload;
 
 pub use coverage::Coverage;
@@ -100,6 +102,9 @@ pub fn run_many(seeds: Range<u64>, steps: u64) -> (Vec<(u64, Violation)>, Covera
 fn run_rounds(cell: &mut Cell, operator: &mut Operator, ticks: u64) -> Result<(), Violation> {
     operator.set_up(cell)?;
     for round in 0..=ROUNDS {
+        if cell.starts_unhealthy {
+            trouble::begin(cell)?;
+        }
         cell.has_faults = true;
         for _ in 0..ticks {
             operator.act(cell)?;
@@ -123,9 +128,13 @@ fn run_rounds(cell: &mut Cell, operator: &mut Operator, ticks: u64) -> Result<()
 
 /// Runs a round with services. It has no forks, because predictions do not include the controller.
 fn run_services(cell: &mut Cell, operator: &mut Operator, ticks: u64) -> Result<(), Violation> {
+    cell.outages.lasting.clear();
     operator.restore_hosts(cell)?;
     (0..services::SERVICES).try_for_each(|_| services::act(cell))?;
     cell.settle()?;
+    if cell.starts_unhealthy {
+        trouble::begin(cell)?;
+    }
     cell.has_faults = true;
     for _ in 0..ticks {
         operator.act(cell)?;

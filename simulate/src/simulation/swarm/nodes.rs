@@ -22,6 +22,10 @@ const SERVER_IDLE_MS: u64 = 5000;
 #[derive(Clone, Default)]
 pub struct Outages {
     pub dead_hosts: BTreeSet<HostId>,
+    /// The dead or drained hosts that the operator does not bring back.
+    pub lasting: BTreeSet<HostId>,
+    /// During the fault phase, these hosts keep rebooting, and migrations to them fail.
+    pub failing: BTreeSet<HostId>,
     /// The runs that ended when their host lost power.
     lost_runs: BTreeSet<(HostId, ContainerId, Epoch)>,
 }
@@ -64,6 +68,12 @@ pub fn detect(cell: &mut Cell) -> Result<(), Violation> {
 
 /// Runs one tick of failure detection, nodes and controllers.
 pub fn report(cell: &mut Cell) -> Result<(), Violation> {
+    for host in cell.outages.failing.clone() {
+        if cell.fault(200) && !cell.outages.dead_hosts.contains(&host) {
+            power_off(cell, host);
+            power_on(cell, host)?;
+        }
+    }
     detect(cell)?;
     fence(cell)?;
     let fleet = Arc::clone(&cell.fleet);
@@ -125,10 +135,14 @@ fn fact_of(cell: &mut Cell, host: HostId, vm: &ContainerVm) -> Option<Fact> {
     if let Some(open) = cell.fleet.migration_of(container).filter(|it| it.manner == Manner::Live) {
         let number = open.number;
         let must_fail = open.cancelled.is_some() || cell.outages.dead_hosts.contains(&open.to);
-        return Some(match must_fail || cell.fault(100) {
-            true => Fact::VmStayed { container, number, reason: "it failed".to_owned() },
-            false => Fact::VmMoved { container, number, cost: MigrationCost::default() },
-        });
+        return Some(
+            match must_fail
+                || cell.fault(if cell.outages.failing.contains(&open.to) { 1000 } else { 100 })
+            {
+                true => Fact::VmStayed { container, number, reason: "it failed".to_owned() },
+                false => Fact::VmMoved { container, number, cost: MigrationCost::default() },
+            },
+        );
     }
     if vm.state.is_stopping() && !cell.fleet.is_draining(vm) {
         with_code(0)

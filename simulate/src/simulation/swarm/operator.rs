@@ -39,6 +39,7 @@ const ACTIONS: &[(Action, u64, Option<Feature>)] = &[
     (Operator::reserve_gang, 3, Some(Feature::Gang)),
     (Operator::use_reservation, 8, None),
     (Operator::drain_host, 4, Some(Feature::HostDrain)),
+    (Operator::shut_down_host, 2, Some(Feature::HostDrain)),
     (Operator::drain_cluster, 2, Some(Feature::ClusterDrain)),
     (Operator::set_quota, 2, Some(Feature::Quota)),
     (Operator::set_endpoint_clusters, 2, Some(Feature::EndpointClusters)),
@@ -99,7 +100,7 @@ impl Operator {
     /// dead, and some drains stay active.
     pub fn end_faults(&mut self, cell: &mut Cell) -> Result<(), Violation> {
         self.upgrade(cell)?;
-        for host in cell.outages.dead_hosts.clone() {
+        for host in &cell.outages.dead_hosts - &cell.outages.lasting {
             if cell.rng.permille(500) {
                 nodes::power_on(cell, host)?;
             }
@@ -209,10 +210,13 @@ impl Operator {
     /// Brings a dead host back, or ends a drain.
     fn restore_host(&mut self, cell: &mut Cell) -> Result<(), Violation> {
         let fleet = Arc::clone(&cell.fleet);
-        if let Some(host) = cell.pick(cell.outages.dead_hosts.clone()) {
+        if let Some(host) = cell.pick(&cell.outages.dead_hosts - &cell.outages.lasting) {
             nodes::power_on(cell, host)?;
         }
-        let Some(host) = cell.pick(fleet.hosts().filter(|it| it.maintenance)) else {
+        let lasting = cell.outages.lasting.clone();
+        let Some(host) =
+            cell.pick(fleet.hosts().filter(|it| it.maintenance && !lasting.contains(&it.id)))
+        else {
             return Ok(());
         };
         let end = match fleet.cluster(host.cluster).filter(|it| it.drain.is_some()) {
@@ -242,6 +246,12 @@ impl Operator {
         cell.require(SYSTEM, CommandBody::DrainHost { host })?;
         cell.record_coverage_on(Occasion::Drain, host);
         Ok(())
+    }
+
+    fn shut_down_host(&mut self, cell: &mut Cell) -> Result<(), Violation> {
+        let (fleet, reboot) = (Arc::clone(&cell.fleet), cell.rng.permille(400));
+        let Some(host) = cell.pick(fleet.hosts().map(|host| host.id)) else { return Ok(()) };
+        cell.apply(CommandBody::ShutDownHost { host, reboot, policy: None }).map(drop)
     }
 
     fn drain_cluster(&mut self, cell: &mut Cell) -> Result<(), Violation> {

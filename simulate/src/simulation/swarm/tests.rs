@@ -8,7 +8,7 @@ use berth_wire::planted::{self, Bug};
 use std::collections::BTreeSet;
 
 /// Each injected bug, with the prefix of the violation that it must cause.
-const PLANTED: [(Bug, &str); 10] = [
+const PLANTED: [(Bug, &str); 13] = [
     (Bug::FailoverStaysHome, "progress"),
     (Bug::HomeClusterPinned, "agreement"),
     (Bug::WhatIfIgnoresPolicy, "prediction"),
@@ -19,10 +19,13 @@ const PLANTED: [(Bug, &str); 10] = [
     (Bug::TaskNotReplaced, "convergence"),
     (Bug::BackupTrusted, "restore"),
     (Bug::RiskIgnoresCapacity, "protection"),
+    (Bug::AdmissionForgotten, "admitted"),
+    (Bug::PreviewOfOldState, "planned"),
+    (Bug::FrozenCountsAsUp, "status"),
 ];
 /// Maximum number of seeds tried before an injected bug counts as missed.
 const SEEDS_MAX: u64 = 3000;
-const CHECKS: usize = 28;
+const CHECKS: usize = 37;
 
 #[test]
 fn swarm_seeds_pass_and_cover_every_pair_of_placement_features() {

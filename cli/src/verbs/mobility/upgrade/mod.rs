@@ -7,6 +7,7 @@
 mod serial;
 
 use super::drain::POLL_INTERVAL;
+use super::preview;
 use super::rolling::patch;
 use crate::verbs::connection::Connection;
 use crate::verbs::get;
@@ -16,8 +17,8 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use berth_cli_base::units::parse_seconds;
 use berth_cli_base::{clock, pages, progress};
 use berth_client::view::{
-    HostPhase, HostView, RollingAction, RollingHostRequest, RollingRequest, RollingState,
-    RollingView,
+    HostPhase, HostView, PreviewRequest, RollingAction, RollingHostRequest, RollingRequest,
+    RollingState, RollingView,
 };
 use berth_client::{Client, ClientError, ListQuery, WriteOptions};
 use berth_model::FeatureLevel;
@@ -63,10 +64,13 @@ pub struct Arguments {
     /// still appears connected for a few seconds.
     #[arg(long, value_name = "SECONDS", value_parser = parse_seconds::<u32>, default_value_t = 30)]
     settle: u32,
+    /// Show the moves and the risks that they add, and change nothing.
+    #[arg(long, conflicts_with = "resume")]
+    dry_run: bool,
     #[command(flatten)]
     connection: Connection,
     /// Program to run for each host, and its arguments.
-    #[arg(last = true, required = true, value_name = "COMMAND")]
+    #[arg(last = true, required_unless_present = "dry_run", value_name = "COMMAND")]
     command: Vec<String>,
 }
 
@@ -77,6 +81,10 @@ struct Upgrade<'a> {
 
 pub async fn run(arguments: Arguments) -> Result<()> {
     let upgrade = Upgrade { client: arguments.connection.client()?, arguments: &arguments };
+    if arguments.dry_run {
+        return preview::show(&upgrade.client, &upgrade.operation(), arguments.connection.output)
+            .await;
+    }
     if upgrade.client.cell().await?.feature_level < FeatureLevel::HOST_GROUPS.0 {
         return serial::run(&arguments).await;
     }
@@ -122,6 +130,14 @@ impl Upgrade<'_> {
             Some(_) => drop(self.client.cancel_rolling_maintenance(cluster, OPTIONS).await?),
             None => {}
         }
+        preview::warn(&self.client, &self.operation()).await;
+        let request = self.request();
+        let response = self.client.start_rolling_maintenance(cluster, &request, OPTIONS).await;
+        response.context("the upgrade was not started")
+    }
+
+    fn request(&self) -> RollingRequest {
+        let Arguments { hosts, from, .. } = self.arguments;
         let mut request = RollingRequest::default();
         (request.hosts, request.from) =
             (Some(hosts.clone()).filter(|it| !it.is_empty()), from.clone());
@@ -130,8 +146,14 @@ impl Upgrade<'_> {
         request.timeout_seconds =
             Some(self.arguments.timeout.clamp(1, RollingOptions::SECONDS_MAX));
         request.settle_seconds = Some(self.arguments.settle);
-        let response = self.client.start_rolling_maintenance(cluster, &request, OPTIONS).await;
-        response.context("the upgrade was not started")
+        request
+    }
+
+    fn operation(&self) -> PreviewRequest {
+        PreviewRequest::RollingMaintenance {
+            cluster: self.arguments.cluster.clone(),
+            options: self.request(),
+        }
     }
 
     async fn resume(&self) -> Result<RollingView> {

@@ -2,6 +2,8 @@
 //!
 //! Work stays admitted through a failover, a shutdown of its host, a restart and the replacement of a task.
 //! It is new demand after a client has stopped it, after a preemption, and once it has grown.
+//!
+//! An admitted container VM also keeps its part of the quota between two runs, even if the quota is lowered.
 
 use crate::fleet::{ApplyContext, Fleet};
 use berth_model::Admission;
@@ -10,6 +12,7 @@ use berth_model::service::{RestartCondition, Service, Task};
 use berth_model::{
     ContainerId, ContainerVm, Host, Record, ServiceId, Setting, SettingKind, VmState,
 };
+use berth_wire::planted::{self, Bug};
 use std::collections::BTreeMap;
 
 /// Maximum number of a service's vacant slots that stay admitted. Each change hashes them all.
@@ -41,10 +44,38 @@ impl Fleet {
         } else if self.has_safeguards()
             && after.extension.admitted().is_none()
             && (after.restarts.due.or(before.restarts.due).is_some()
-                || before.comes_back && !before.displaced
+                || before.extension.quota_claim().is_some()
+                || before.comes_back && !before.displaced && !planted::is(Bug::AdmissionForgotten)
                 || before.state == VmState::Created && self.replaces_admitted_task(after))
         {
             after.extension.set(Setting::Admitted(Admitted::of(&before.spec.demand).into()));
+        }
+    }
+
+    /// Like [`Self::follow_admission`], for the setting `QuotaClaim`. A claim begins only as a run ends, so it
+    /// never raises the endpoint's usage.
+    pub(in crate::fleet) fn follow_quota(&self, before: &ContainerVm, after: &mut ContainerVm) {
+        let (old, new) = (&before.spec.demand, &after.spec.demand);
+        let is_frozen = matches!(after.state, VmState::Exited { .. })
+            && after.task().is_none()
+            && self.is_frozen(after.id);
+        let returns = (after.extension.admitted().is_some() || is_frozen)
+            && matches!(after.state, VmState::Exited { .. } | VmState::Waiting { .. })
+            && new.cpu <= old.cpu
+            && new.memory_class() <= old.memory_class();
+        if !returns {
+            if after.extension.quota_claim().is_some() {
+                after.extension.remove(SettingKind::QuotaClaim);
+            }
+            return;
+        }
+        let has_just_ended = before.state.charged().is_some()
+            || before.restarts.due.is_none() && after.restarts.due.is_some();
+        if let Some(host) = before.last_host.and_then(|id| self.host(id))
+            && has_just_ended
+            && self.has_safeguards()
+        {
+            after.extension.set(Setting::QuotaClaim(new.charge(host.facts.vm_overhead)));
         }
     }
 

@@ -243,7 +243,8 @@ impl Fleet {
     }
 
     /// Returns whether the cluster keeps `host` free as a dedicated failover host. All failover
-    /// hosts accept placements once an ordinary host of the cluster is unresponsive.
+    /// hosts accept placements once an ordinary host of the cluster is unresponsive. Until then, they are the last
+    /// resort of admitted work.
     pub fn is_reserved_for_failover(&self, host: &Host) -> bool {
         let Some(cluster) = self.cluster(host.cluster) else { return false };
         let Admission::FailoverHosts { hosts } = &cluster.policy.admission else { return false };
@@ -373,7 +374,11 @@ fn admission(
         | Admission::DomainFailure { .. }
         | Admission::Slots { .. } => Ok(()),
         Admission::FailoverHosts { hosts } => {
-            if hosts.contains(&host.id) && fleet.is_reserved_for_failover(host) {
+            let source = request.origin.and_then(|origin| fleet.host(origin.host));
+            let is_admitted = fleet.has_safeguards()
+                && request.load == LoadBasis::Now
+                && (request.recovers || source.is_some_and(|it| it.maintenance));
+            if hosts.contains(&host.id) && !is_admitted && fleet.is_reserved_for_failover(host) {
                 return Err(PlacementRefusal::FailoverHost);
             }
             Ok(())

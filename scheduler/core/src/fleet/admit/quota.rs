@@ -1,6 +1,6 @@
 //! Checks an endpoint's usage against its quota.
 //!
-//! CPU and memory count while they are charged on a host. Disk space and the number of container
+//! CPU and memory count while they are charged on a host, or claimed between two runs. Disk space and the number of container
 //! VMs count from creation to removal. A create therefore checks disk and count, a start checks CPU
 //! and memory, and a reservation checks all four.
 

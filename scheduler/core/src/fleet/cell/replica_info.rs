@@ -83,7 +83,9 @@ impl Fleet {
 
     pub(in crate::fleet) fn replica_left(&mut self, _: ApplyContext, replica: u64) -> Answer {
         self.api_addresses.remove(&replica);
-        Ok(match self.replica_infos.remove(&replica) {
+        let info = self.replica_infos.remove(&replica);
+        self.prune_scheduler_reports();
+        Ok(match info {
             Some(_) => Change::ReplicaForgotten { replica },
             None => Change::Nothing,
         })

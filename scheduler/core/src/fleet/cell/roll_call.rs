@@ -63,6 +63,7 @@ impl Fleet {
         // levels and addresses.
         self.replica_infos = OrdMap::new();
         self.api_addresses = OrdMap::new();
+        self.prune_scheduler_reports();
         self.fail_overwriting_jobs();
         self.forget_migrations();
         self.stop_rolling_after_restore();

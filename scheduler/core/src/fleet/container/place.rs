@@ -184,12 +184,17 @@ impl Fleet {
         let vm = self.container(id).ok_or(Rejection::NoSuchContainer(id))?;
         let target = self.host(host).ok_or(Rejection::NoSuchHost)?;
         let demand = &vm.spec.demand;
+        let payer = if vm.extension.quota_claim().is_some() {
+            berth_model::EndpointId::SYSTEM
+        } else {
+            vm.endpoint()
+        };
         let request = AdmissionRequest {
             numa,
             recovers,
             anchor: self.anchor_of(vm),
             ..AdmissionRequest::start(demand, self.image_datastores(vm), datastore)
-                .by(vm.endpoint(), &matched)
+                .by(payer, &matched)
         };
         let request = if is_allocated { request.already_allocated() } else { request };
         let refuses = |refusal| Rejection::HostRefuses { host, refusal };

@@ -57,7 +57,7 @@ impl Fleet {
         }
     }
 
-    pub(super) fn has_safeguards(&self) -> bool {
+    pub(crate) fn has_safeguards(&self) -> bool {
         self.feature_level >= FeatureLevel::SAFEGUARDS
     }
 

@@ -499,3 +499,24 @@ fn volume_is_listed_as_missing_from_a_failed_use_until_a_successful_use() {
         assert_eq!(missing(&cell), count);
     }
 }
+
+#[test]
+fn deleted_and_expired_backups_do_not_count_as_the_newest() {
+    let mut cell = cell(1);
+    cell.raise_level(berth_model::FeatureLevel::NEWEST);
+    let (names, store) =
+        (["mine", "nightly-20261217T084123Z", "nightly-20261218T084123Z"], || "vault".to_owned());
+    let own = volume(&cell).name.clone();
+    let mut run = |work| {
+        cell.apply(start(1, work)).unwrap();
+        apply_report(&mut cell, done_with_note(""), &[]).unwrap();
+        cell.fleet.newest_backup(volume(&cell))
+    };
+    let taken = names
+        .map(|name| run(VolumeWork::BackUp { store: store(), name: name.to_owned(), keep: 1 }));
+    assert!(None < taken[0] && taken[0] < taken[2]);
+    let left = [names[2], names[0]].map(|name| {
+        run(VolumeWork::DropBackup { store: store(), backup: format!("{own}/{name}") })
+    });
+    assert_eq!(left, [taken[0], None]);
+}

@@ -107,6 +107,9 @@ impl Fleet {
             volume.job = Some(updated);
         });
         self.note_job_state(at, id, &job.work, &reported);
+        if is_done {
+            self.note_backups(at, id, &job);
+        }
         if self.volume(id).and_then(Volume::datastore) != Some(place) {
             self.update_users_after_move(at, id);
         }

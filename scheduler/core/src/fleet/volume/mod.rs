@@ -13,6 +13,7 @@
 //! `mounts` attaches volumes to container VMs, and `stores` locates new volumes. `jobs` has the
 //! long operations, and `schedules` the recurring snapshots and backups.
 
+mod backups;
 mod file_disks;
 mod files;
 pub(super) mod jobs;

@@ -138,7 +138,7 @@ impl Fleet {
     }
 
     /// Checks that the container VM can attach all its volumes.
-    pub(in crate::fleet) fn check_volumes(&self, vm: &ContainerVm) -> Result<(), Rejection> {
+    pub(crate) fn check_volumes(&self, vm: &ContainerVm) -> Result<(), Rejection> {
         if self.feature_level < FeatureLevel::VOLUMES {
             return Ok(());
         }

@@ -316,3 +316,15 @@ fn disk_move_needs_a_target_host_that_supports_it() {
     world.cell.host(2, host_facts(2, &[100]));
     assert!(world.move_disks(false).unwrap_err().to_string().contains("other than its own"));
 }
+
+#[test]
+fn balancing_leaves_the_target_cluster_room_for_the_loss_of_a_host() {
+    let vms = [1, 1, 1, 1, 2, 2, 2, 2].map(|host| (host, ""));
+    let mut world = World::of_two_hosts(&vms).with_side([100, 100]);
+    for (n, host) in [(21, 11), (22, 12)] {
+        world.cell.run_under(n, host, "");
+    }
+    let plan =
+        plan_cell(&world.cell.fleet, &Usage::default(), Timestamp(world.cell.time), &|| false);
+    assert_eq!(plan.iter().filter(|it| matches!(it.route, Route::Clusters { .. })).count(), 2);
+}

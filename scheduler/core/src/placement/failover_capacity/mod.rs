@@ -14,9 +14,11 @@
 //! removed. They only use capacity. It also ignores other rules, memory reservations and NUMA nodes.
 //! `whatif::protection` finds the container VMs that these would keep down.
 
+mod margins;
 mod subject;
 mod tracker;
 
+pub(crate) use margins::Margins;
 pub use subject::{MemberKey, MemberSpec, seed_of};
 
 use crate::fleet::Fleet;

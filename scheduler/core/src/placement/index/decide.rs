@@ -6,6 +6,7 @@ use super::direct::Scorer;
 use super::shape::{RequestShape, TAKES_DISK};
 
 use super::{PlacementIndex, numa};
+use crate::fleet::admit::failover_hosts;
 use crate::fleet::rules::{Bucket, MatchedRules, RuleMatch, least};
 use crate::fleet::{Fleet, HostBound};
 use crate::placement::failover_capacity::FailoverCapacity;
@@ -47,6 +48,13 @@ impl PlacementIndex {
         }
         let at_home = self.decide(&PlacementQuery { within: Some(home), ..*query });
         at_home.or_else(|| self.decide(query).filter(|_| !planted::is(Bug::FailoverStaysHome)))
+    }
+
+    /// Chooses a reserved failover host for admitted work. Scans all hosts.
+    pub(crate) fn decide_last_resort(&mut self, query: &PlacementQuery<'_>) -> Option<Placement> {
+        let has_any = query.recovers
+            && self.fleet.clusters().any(|it| failover_hosts(&it.policy.admission).is_some());
+        if has_any { scan::decide_last_resort(&self.projected(), query) } else { None }
     }
 
     /// Chooses another datastore for the unused delta disk of a container VM that no host admits
@@ -149,6 +157,9 @@ impl PlacementIndex {
             for rule_match in matched.iter() {
                 self.views.ensure(rule_match, &self.fleet, &self.dense.layout, &self.tickets);
             }
+        }
+        if query.is_under_admission() {
+            self.track_failover_capacity();
         }
         let checks_failover = query.is_under_admission() && !self.failover_capacity.is_empty();
         let assigns_per_host = RequestShape::assigns_per_host(query, matched);

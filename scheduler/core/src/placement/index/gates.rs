@@ -51,7 +51,7 @@ impl PlacementIndex {
     /// quota even without overhead.
     fn quota_left(&self, query: &PlacementQuery<'_>) -> Option<Bytes> {
         const NO_LIMIT: Option<Bytes> = Some(Bytes(u64::MAX));
-        if query.load == LoadBasis::Ever {
+        if query.load == LoadBasis::Ever || query.holds_quota {
             return NO_LIMIT;
         }
         let Some(endpoint) = self.fleet.endpoint(query.endpoint) else { return NO_LIMIT };

@@ -78,6 +78,8 @@ pub struct PlacementIndex {
     views: CountsViews,
     tickets: Tickets,
     failover_capacity: FailoverCapacity,
+    /// Whether `failover_capacity` has been built since the topology last changed.
+    tracks_failover: bool,
     /// Cache of the last request's endpoint, labels and matched rules. Consecutive requests are
     /// usually alike.
     matched: (EndpointId, BTreeMap<String, String>, Arc<MatchedRules>),
@@ -108,6 +110,7 @@ impl PlacementIndex {
             views: CountsViews::default(),
             tickets: Tickets::default(),
             failover_capacity: FailoverCapacity::default(),
+            tracks_failover: false,
             matched: (EndpointId::SYSTEM, BTreeMap::new(), Arc::default()),
             latest: (HostId::from_bytes([0; 16]), usize::MAX),
             projected: None,

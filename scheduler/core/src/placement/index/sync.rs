@@ -112,12 +112,18 @@ impl PlacementIndex {
         for leaf in self.dense.refresh_open_flags(&self.fleet) {
             self.hosts.add(leaf);
         }
-        if !self.failover_capacity.is_empty() {
-            self.rebuild_failover_capacity();
-        }
+        self.forget_failover_capacity();
     }
 
-    fn rebuild_failover_capacity(&mut self) {
+    fn forget_failover_capacity(&mut self) {
+        (self.failover_capacity, self.tracks_failover) = Default::default();
+    }
+
+    /// Builds the trackers when new demand first needs them. A failover does not.
+    pub(super) fn track_failover_capacity(&mut self) {
+        if std::mem::replace(&mut self.tracks_failover, true) {
+            return;
+        }
         self.failover_capacity = FailoverCapacity::of(&self.fleet);
         let numbers: Vec<u32> = self.tickets.iter().map(|(number, _)| number).collect();
         numbers.into_iter().for_each(|number| self.track_for_failover(number));
@@ -210,7 +216,7 @@ impl PlacementIndex {
             self.dense.add_ticket(number, allocation);
         }
         self.rules = self.fleet.rules().cloned().collect();
-        self.rebuild_failover_capacity();
+        self.forget_failover_capacity();
     }
 
     fn learning_is_due(&self) -> bool {

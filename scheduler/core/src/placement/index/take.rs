@@ -171,11 +171,10 @@ impl PlacementIndex {
             },
             disks: place.disks.clone(),
         }));
-        allocation.usage = Usage {
-            cpu: allocation.charge.cpu,
-            memory: allocation.charge.memory,
-            ..Usage::default()
-        };
+        if !query.holds_quota {
+            (allocation.usage.cpu, allocation.usage.memory) =
+                (allocation.charge.cpu, allocation.charge.memory);
+        }
         // Existing disks are already charged to their datastores.
         let new = !matches!(query.delta, Delta::Placed(_));
         let disks = place.disks.iter().copied().zip(demand.disks.iter().map(|disk| disk.size));

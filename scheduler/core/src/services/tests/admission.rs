@@ -151,3 +151,73 @@ fn group_that_stays_together_keeps_room_on_one_other_host() {
     assert!((4..=7).all(|n| driver.admits(n, "", demand())));
     assert_eq!(driver.after_host_loss(), [Outcome::Restarts; 7]);
 }
+
+#[test]
+fn failover_host_is_the_last_resort_of_a_shutdown_or_drain_and_refuses_new_demand() {
+    let host = host_id(1);
+    for close in [
+        CommandBody::ShutDownHost { host, reboot: false, policy: None },
+        CommandBody::DrainHost { host },
+    ] {
+        let mut driver = guarded(Admission::FailoverHosts { hosts: [host_id(3)].into() });
+        assert!((1..=6).all(|n| driver.admits(n, "", demand())));
+        driver.apply(close).unwrap();
+        driver.run(10_000);
+        assert_eq!([1, 2, 3].map(|n| driver.cell.fleet.placed_on(host_id(n)).count()), [0, 4, 2]);
+        assert!(!driver.admits(7, "", demand()));
+    }
+}
+
+fn limit_cpus(driver: &mut Driver, millis: u64) {
+    let quota = berth_model::Quota { cpu: Some(MilliCpus(millis)), ..Default::default() };
+    let set = CommandBody::ConfigureEndpoint { id: ENDPOINT, defaults: Default::default(), quota };
+    driver.cell.apply_as_system(set).unwrap();
+}
+
+#[test]
+fn lowered_quota_keeps_no_admitted_container_down() {
+    let mut driver = guarded(Admission::Off);
+    assert!(driver.admits(1, "", demand()));
+    limit_cpus(&mut driver, 1);
+    let interruptions: [fn(&mut Driver, u8); 3] = [
+        |it, _| it.exit(vm_id(1), 1),
+        |it, host| _ = it.cell.lose(host),
+        |it, host| {
+            _ = it
+                .apply(CommandBody::ShutDownHost {
+                    host: host_id(host),
+                    reboot: false,
+                    policy: None,
+                })
+                .unwrap()
+        },
+    ];
+    for interrupt in interruptions {
+        let (host, epoch) = (driver.cell.host_of(1).unwrap(), driver.vm(vm_id(1)).epoch);
+        interrupt(&mut driver, host);
+        driver.run(5000);
+        assert!(driver.cell.state_name(1) == "running" && driver.vm(vm_id(1)).epoch > epoch);
+    }
+    driver.stop(1);
+    assert!(!driver.starts(1));
+}
+
+#[test]
+fn frozen_container_keeps_its_quota_until_it_runs_or_is_stopped() {
+    for is_stopped in [false, true] {
+        let mut driver = guarded(Admission::Off);
+        limit_cpus(&mut driver, 1000);
+        assert!(driver.admits(1, "", demand()));
+        let host = driver.host_of(vm_id(1));
+        driver.apply(CommandBody::ShutDownHost { host, reboot: true, policy: None }).unwrap();
+        driver.run(1000);
+        if is_stopped {
+            driver.stop(1);
+        }
+        assert_eq!(driver.admits(2, "", demand()), is_stopped);
+        driver.apply(CommandBody::SetMaintenance { host, maintenance: false }).unwrap();
+        driver.run(1000);
+        assert_eq!(driver.cell.state_name(1) == "running", !is_stopped);
+        assert_eq!(driver.cell.fleet.usage(ENDPOINT).cpu, MilliCpus(1000));
+    }
+}

@@ -202,6 +202,9 @@ impl Driver {
         for proposal in self.mover.plan(&self.cell.fleet, &Usage::default(), now) {
             self.apply(proposal.command()).unwrap();
         }
+        for command in self.mover.plan_clearing(&self.cell.fleet, now) {
+            self.apply(command).unwrap();
+        }
     }
 
     fn control(&mut self, id: ServiceId) {

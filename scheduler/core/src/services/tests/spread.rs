@@ -1,7 +1,10 @@
-//! Replicas regain their spread.
+//! The spread of replicas during and after maintenance.
 
 use super::*;
 use crate::whatif::protection::{Outcome, assess};
+use crate::whatif::{PlannedOperation, Preview, preview};
+use berth_model::Scope;
+use berth_model::rolling::{RollingOptions, RollingStep};
 use std::sync::Arc;
 
 fn after_host_loss(driver: &Driver) -> Outcome {
@@ -25,5 +28,57 @@ fn replicas_spread_again_after_a_drain_unless_that_would_stop_one() {
             (moves, outcome)
         );
         assert_eq!(driver.tasks_created, 4);
+    }
+}
+
+fn rolled(driver: &Driver) -> Preview {
+    let hosts = driver.cell.fleet.hosts().map(|it| it.id).collect();
+    let start =
+        RollingStep::Start { hosts, options: RollingOptions::DEFAULT, reopens_first: false };
+    preview(&Arc::new(driver.cell.fleet.clone()), PlannedOperation::Roll(CLUSTER, start), &|| false)
+        .unwrap()
+}
+
+#[test]
+fn rolling_maintenance_gathers_replicas_only_if_it_must_and_its_preview_says_so() {
+    for (hosts, is_lowered) in [(2, true), (6, false)] {
+        let said = rolled(&Driver::new(hosts).deploy(service_spec(2, template(1, ""))));
+        assert_eq!(said.obstacles, [""; 0]);
+        assert_eq!(said.stages.iter().any(|it| it.lowered.services.contains_key(&WEB)), is_lowered);
+    }
+}
+
+#[test]
+fn drain_stops_a_task_that_is_limited_per_host_only_if_its_service_can_spare_it() {
+    for (min_ready, ready) in [(None, 2), (Some(3), 3)] {
+        let mut template = template(1, "");
+        template.placement.max_per_host = Some(1);
+        let mut driver =
+            Driver::new(3).deploy(ServiceSpec { min_ready, ..service_spec(3, template) });
+        assert_eq!(rolled(&driver).obstacles.is_empty(), min_ready.is_none());
+        let hosts = [host_id(1), host_id(2)];
+        driver.apply(CommandBody::DrainHosts { hosts: hosts.into() }).unwrap();
+        driver.run(60_000);
+        assert_eq!(driver.status().ready, ready);
+        for host in hosts {
+            driver.apply(CommandBody::SetMaintenance { host, maintenance: false }).unwrap();
+        }
+        driver.run(60_000);
+        assert_eq!((driver.status().ready, driver.tasks_created), (3, 3));
+    }
+}
+
+#[test]
+fn replicas_spread_into_another_cluster_only_if_their_service_asks_for_that() {
+    for (spread, moved) in [(vec![Scope::Cluster], 2), (Vec::new(), 0)] {
+        let mut template = template(1, "");
+        template.placement.spread = spread;
+        let mut driver = Driver::new(2).deploy(service_spec(4, template));
+        driver.cell.host(
+            3,
+            berth_model::HostFacts { cluster: "side".to_owned(), ..Cell::mobile_facts(3) },
+        );
+        driver.run(120_000);
+        assert_eq!(driver.cell.fleet.placed_on(host_id(3)).count(), moved);
     }
 }

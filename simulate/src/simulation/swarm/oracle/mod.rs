@@ -74,6 +74,8 @@ pub struct Request<'a> {
     /// The cluster of the failed host, if the VM is failing over.
     pub lost_in: Option<ClusterId>,
     pub is_admitted: bool,
+    /// Its part of the quota is still counted.
+    pub holds_quota: bool,
 }
 
 #[derive(Clone)]
@@ -152,6 +154,7 @@ impl<'a> Oracle<'a> {
             datastores: volumes(vm).chain(vm.datastore).collect(),
             data: volumes(vm).filter(|_| has_data).chain(delta).collect(),
             is_admitted: self.fleet.is_admitted(vm),
+            holds_quota: vm.extension.quota_claim().is_some(),
             lost_in: self.fleet.casualty(vm.id).map(|(incident, _)| incident.cluster),
         }
     }
@@ -176,6 +179,7 @@ impl<'a> Oracle<'a> {
     pub fn moves(&self, request: &Request<'a>, from: &'a Host, to: &'a Host) -> Verdict {
         let stays = from.cluster == to.cluster;
         let is_allowed = stays || self.allows_cluster(request, to.cluster);
+        let request = &Request { is_admitted: from.maintenance, ..request.clone() };
         self.fits(request, to)
             .and(|| Verdict::require(is_allowed, "its clusters"))
             .and(|| self.rules_for_move(request, from, to))
@@ -192,8 +196,25 @@ impl<'a> Oracle<'a> {
 
     /// Runs the host admission checks that VM starts and migrations have in common.
     pub fn fits(&self, request: &Request<'a>, host: &Host) -> Verdict {
+        let is_last_resort = request.is_admitted && !self.is_open(host);
+        let state = if is_last_resort {
+            Verdict::Either
+        } else {
+            Verdict::require(self.is_open(host), "the host's state")
+        };
+        state.and(|| self.has_room(request, host))
+    }
+
+    /// Whether the host has room, and the request's own rules allow it. No reserve or quota counts.
+    pub fn could_run(&self, request: &Request<'a>, host: &'a Host) -> bool {
+        self.has_room(request, host) == Verdict::Yes
+            && self.allows_cluster(request, host.cluster)
+            && self.broken_rules(request, host).is_empty()
+    }
+
+    fn has_room(&self, request: &Request<'a>, host: &Host) -> Verdict {
         let reaches = |id: &DatastoreId| host.facts.datastores.contains_key(id);
-        Verdict::require(self.is_open(host), "the host's state")
+        Verdict::require(is_available(host), "the host's state")
             .and(|| Verdict::require(matches_pins_and_labels(request, host), "its pins or labels"))
             .and(|| self.capacity(request.demand, host))
             .and(|| Verdict::require(request.datastores.iter().all(reaches), "its disks"))
@@ -205,7 +226,8 @@ impl<'a> Oracle<'a> {
             self.fleet.cluster(self.fleet.host(*id)?.cluster).map(|cluster| &cluster.policy)
         });
         assert!(policies.all(|it| it.disk_overcommit >= Permille(1000) && it.disk_reserve.0 == 0));
-        let has_room = datastore.charged + request.demand.disk <= datastore.capacity;
+        let has_room = datastore.free > Bytes::ZERO
+            && datastore.charged + request.demand.disk <= datastore.capacity;
         let orphaned_disks = self.fleet.hosts().flat_map(|host| self.fleet.leftovers_on(host.id));
         let is_clear = !{ orphaned_disks }.any(|left| left == (request.id, datastore.id));
         let is_pin = request.demand.datastore.is_none_or(|pinned| pinned == datastore.id);
@@ -258,11 +280,14 @@ impl<'a> Oracle<'a> {
     pub fn quota(&self, request: &Request<'a>, host: &Host) -> Verdict {
         let Some(endpoint) = self.fleet.endpoint(request.endpoint) else { return Verdict::Yes };
         let own = self.occupants.iter().filter(|it| it.endpoint == endpoint.id);
+        let claims =
+            self.fleet.containers_of(endpoint.id).filter_map(|vm| vm.extension.quota_claim());
         let used = sum(own.filter(|it| it.counts_for_quota).map(|it| it.charge))
+            + sum(claims)
             + request.demand.charge(host.facts.vm_overhead);
         let fits = endpoint.quota.cpu.is_none_or(|limit| used.cpu <= limit)
             && endpoint.quota.memory.is_none_or(|limit| used.memory <= limit);
-        Verdict::require(fits, "its quota")
+        Verdict::require(fits || request.holds_quota, "its quota")
     }
 
     /// Returns the allocatable resources: `capacity × overcommit × (1 − reserve)`.

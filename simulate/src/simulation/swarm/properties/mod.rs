@@ -6,6 +6,9 @@
 //! | agreement | `../cell` | apply accepts every plan that was made on the current fleet |
 //! | prediction | `what_if`, `dry_runs`, `explanations` | a fork of the cell does what a query predicted |
 //! | protection | `what_if` | after a loss, exactly the VMs that were reported as protected work again |
+//! | admitted | `outcomes` | admitted work never stays down while a host that its own rules allow has room |
+//! | planned | `planned` | a planned operation leaves nothing down or less protected, unless its preview said so |
+//! | status | `outcomes` | the status lists everything that should run and does not |
 //! | reservation | `reservations` | a VM inherits its reservation, which decides only its first start |
 //! | violated rule | `moves` | a move that leaves all rules no worse is accepted, and violations are repaired |
 //! | safety | `safety` | the oracle admits every start and move |
@@ -18,6 +21,8 @@ mod drains;
 mod dry_runs;
 mod explanations;
 mod moves;
+mod outcomes;
+mod planned;
 mod progress;
 mod reservations;
 mod restores;
@@ -26,6 +31,7 @@ mod services;
 mod what_if;
 
 pub use moves::migrate_by_name;
+pub use outcomes::follow_admission;
 pub use reservations::{convert, unpin};
 pub use restores::restore_older_backup;
 pub use what_if::failure_domain;
@@ -37,7 +43,7 @@ use crate::simulation::invariants::Step;
 
 type Experiment = fn(&mut Cell) -> Result<(), Violation>;
 
-const EXPERIMENTS: [(&str, Experiment); 10] = [
+const EXPERIMENTS: [(&str, Experiment); 11] = [
     ("what-if lose", what_if::lose),
     ("what-if drain", what_if::drain),
     ("balancing advice", what_if::follow_advice),
@@ -48,6 +54,7 @@ const EXPERIMENTS: [(&str, Experiment); 10] = [
     ("cluster comparison", explanations::clusters),
     ("migration", moves::complete_migration),
     ("protection", what_if::protection),
+    ("planned operation", planned::operate),
 ];
 
 /// Checks the properties that must hold after every command.
@@ -59,6 +66,8 @@ pub fn check_step(cell: &Cell, step: &Step<'_>) -> Result<(), Violation> {
 /// Checks the properties that must hold once the cell has reached a steady state.
 pub fn check_settled(cell: &Cell) -> Result<(), Violation> {
     let oracle = Oracle::new(&cell.fleet);
+    outcomes::check_admitted(cell, &oracle)?;
+    outcomes::check_status(cell)?;
     progress::check(cell, &oracle)?;
     drains::check(cell, &oracle)?;
     services::check_settled(cell)?;

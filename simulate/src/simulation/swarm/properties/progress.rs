@@ -31,6 +31,7 @@ pub fn check(cell: &Cell, oracle: &Oracle<'_>) -> Result<(), Violation> {
                 missed_placement(fleet, oracle, vm).or(unexplained)
             }
             (VmState::Removing { .. }, _) => None,
+            (_, None) if is_frozen(fleet, vm) => None,
             (_, None) => should_run.then(|| "it should run".to_owned()),
         };
         if let Some(problem) = problem {
@@ -38,6 +39,13 @@ pub fn check(cell: &Cell, oracle: &Oracle<'_>) -> Result<(), Violation> {
         }
     }
     Ok(())
+}
+
+/// Whether the container VM waits for the end of a shutdown that is still going on.
+fn is_frozen(fleet: &Fleet, vm: &ContainerVm) -> bool {
+    fleet.drains().any(|(host, drain)| {
+        drain.shutdown.is_some() && fleet.frozen_on(host).any(|id| id == vm.id)
+    })
 }
 
 /// For a container VM that is still allocated on a dead host, describes a host to which it could

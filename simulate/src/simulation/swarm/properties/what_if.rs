@@ -91,19 +91,18 @@ pub fn drain(cell: &mut Cell) -> Result<(), Violation> {
     cell.record_coverage_on(Occasion::Drain, host);
     cell.settle()?;
     super::check_settled(cell)?;
-    // The prediction does not know when the leader retries the reservations of earlier drains.
-    if fleet.drains().next().is_some() && has_moved_reservations(cell, &fleet) {
-        return Ok(());
-    }
-    let is_other = |cause| cause != Cause::Drain;
-    if cell
-        .fleet
-        .migrations_ended_after(fleet.ended_migration_count())
-        .any(|it| is_other(it.reason.cause))
-    {
+    if is_disturbed(cell, &fleet) {
         return Ok(());
     }
     compare(cell, "what-if drain", &predicted)
+}
+
+/// Whether the leader has made moves that the prediction of a drain does not know: migrations for other causes,
+/// and retries for the reservations of earlier drains.
+pub fn is_disturbed(cell: &Cell, before: &Fleet) -> bool {
+    let mut migrations = cell.fleet.migrations_ended_after(before.ended_migration_count());
+    migrations.any(|it| it.reason.cause != Cause::Drain)
+        || before.drains().next().is_some() && has_moved_reservations(cell, before)
 }
 
 /// Applies the balancing advice as an operator would, starting each proposal after the previous one

@@ -287,10 +287,7 @@ impl Fleet {
     }
 
     /// The datastores on which an earlier delta disk of the container VM awaits deletion.
-    pub(in crate::fleet) fn leftovers_of(
-        &self,
-        id: ContainerId,
-    ) -> impl Iterator<Item = DatastoreId> {
+    pub(crate) fn leftovers_of(&self, id: ContainerId) -> impl Iterator<Item = DatastoreId> {
         let all = self.availability.stored.leftovers.iter();
         all.filter(move |((_, of), _)| *of == id).map(|(_, datastore)| *datastore)
     }

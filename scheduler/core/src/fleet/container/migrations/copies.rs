@@ -91,10 +91,6 @@ impl Fleet {
         if !is_possible || to.is_none() && !datastores_of_vm(&one.vm).iter().any(is_unreachable) {
             return Ok(None);
         }
-        if mode == Manner::Cold && self.has_safeguards() && self.runs_above_quota(&one.vm) {
-            let why = "its endpoint exceeds its quota, so it could not start after the copy; raise the quota";
-            return Err(MigrationBlocker::DiskCannotMove { why: why.to_owned() });
-        }
         let volumes_to = one.disk_move.filter(|disks| disks.with_volumes).map(|disks| disks.to);
         let stays = |id, why: String| match is_unreachable(&id) {
             true => self.disk_stays(host, id, why),
@@ -143,15 +139,6 @@ impl Fleet {
             volumes.push((position, volume.id));
         }
         Ok(Some(DiskTransfer { demand, delta, volumes }))
-    }
-
-    fn runs_above_quota(&self, vm: &ContainerVm) -> bool {
-        let used = self.usage(vm.endpoint());
-        vm.state.charged().is_some()
-            && self.endpoint(vm.endpoint()).is_some_and(|it| {
-                it.quota.cpu.is_some_and(|max| used.cpu > max)
-                    || it.quota.memory.is_some_and(|max| used.memory > max)
-            })
     }
 
     pub(super) fn disk_stays(&self, host: &Host, id: DatastoreId, why: String) -> MigrationBlocker {

@@ -17,6 +17,7 @@ use super::super::restarts::PAUSE_UNASKED_MS;
 use crate::fleet::admit::invalid;
 use crate::fleet::{ApplyContext, Fleet};
 use berth_model::Record;
+use berth_model::SettingKind;
 use berth_model::availability::{HaPolicy, ShutdownPolicy};
 use berth_model::change::{Answer, Change};
 use berth_model::event::{FleetEventKind, Subject};
@@ -160,6 +161,13 @@ impl Fleet {
     /// the host returns. Used when a client stops the VM, for example.
     pub(in crate::fleet) fn unfreeze(&mut self, id: ContainerId) {
         self.migrations.put_frozen(id, None);
+        if self.container(id).is_some_and(|vm| {
+            vm.extension.admitted().is_none() && vm.extension.quota_claim().is_some()
+        }) {
+            self.change_container(self.at_present(), id, |vm| {
+                vm.extension.remove(SettingKind::QuotaClaim)
+            });
+        }
     }
 
     /// Restarts a VM that was stopped for a host shutdown, once its run has ended and the shutdown
@@ -170,7 +178,6 @@ impl Fleet {
         if !has_ended || self.shutdown_of(host).is_some() || self.roll_call.is_some() {
             return;
         }
-        self.unfreeze(id);
         // The start fails, and the VM stays stopped, if another container took its volume or port
         // during the host's shutdown. If only the original host refuses the VM, the VM waits for
         // another host.
@@ -179,6 +186,7 @@ impl Fleet {
             self.mark_admitted(at, id);
             let _ = self.start_on(at, id, host, false);
         }
+        self.unfreeze(id);
     }
 
     /// Drops obsolete records that a VM must restart after a host shutdown or move back to its

@@ -18,6 +18,7 @@ mod begin;
 mod candidates;
 mod copies;
 mod drains;
+mod evictions;
 mod groups;
 mod limits;
 mod lookahead;
@@ -136,6 +137,10 @@ impl Fleet {
     /// returns.
     pub fn is_frozen(&self, id: ContainerId) -> bool {
         self.migrations.frozen.contains_key(&id)
+    }
+
+    pub(in crate::fleet) fn frozen(&self) -> impl Iterator<Item = &berth_model::ContainerVm> {
+        self.migrations.frozen.keys().filter_map(|id| self.container(*id))
     }
 
     /// Container VMs that left a host for its maintenance and are to return to it.

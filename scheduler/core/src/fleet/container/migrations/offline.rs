@@ -227,12 +227,14 @@ impl Fleet {
                 *refused = None;
             }
         });
-        // The quota has not counted the stopped VM, so other VMs may have used its share.
+        // Below feature level 15, other VMs may have used the quota of the stopped VM.
+        let has_claim = self.container(id).is_some_and(|vm| vm.extension.quota_claim().is_some());
         let Resources { cpu, memory } = room.map(|room| room.charge).unwrap_or_default();
         if has_capacity
-            && self
-                .quota_short(migration.endpoint, Usage { cpu, memory, ..Usage::default() })
-                .is_none()
+            && (has_claim
+                || self
+                    .quota_short(migration.endpoint, Usage { cpu, memory, ..Usage::default() })
+                    .is_none())
         {
             let _ = self.atomically(|fleet| fleet.start_on(at, id, migration.to, true));
         }

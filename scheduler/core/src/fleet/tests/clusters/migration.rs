@@ -270,6 +270,13 @@ fn cluster_drain_keeps_a_shared_disk_shared() {
     }
     cell.run_labelled(1, 1, 101, "");
     let drain = CommandBody::DrainCluster { cluster: CLUSTER, to: None, move_pinned: false };
-    let preview = crate::whatif::preview(&Arc::new(cell.fleet), drain, &[host_id(1)], &|| false);
-    assert_eq!(preview.unwrap().after.container(vm_id(1)).unwrap().datastore, Some(store_id(102)));
+    let preview = crate::whatif::preview(
+        &Arc::new(cell.fleet),
+        crate::whatif::PlannedOperation::Empty(drain, vec![host_id(1)]),
+        &|| false,
+    );
+    assert_eq!(
+        preview.unwrap().stages[0].fleet.container(vm_id(1)).unwrap().datastore,
+        Some(store_id(102))
+    );
 }

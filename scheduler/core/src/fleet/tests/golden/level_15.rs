@@ -75,3 +75,36 @@ fn encodings_for_protection_are_stable() {
     let all = (commands.map(|it| CommandBody::Protection(Box::new(it))), settings);
     expect!["5f00100101010101010101010101010101010110020202020202020202020202020202020000005f010671756f72756d0112fbe803fc0000004000130103fbe803fc000000400014010671756f72756d"].assert_eq(&hex(&encode(&all)));
 }
+
+#[test]
+fn encodings_for_reports_and_claims_are_stable() {
+    use berth_model::self_check::{SchedulerProblem::*, SchedulerReport};
+    let text = || "a".to_owned();
+    let problems = [
+        DiskLow,
+        BackupStale,
+        CertificateExpiring,
+        ClockWrong,
+        KeyUnusable(text()),
+        PlannerDisagreement,
+        HostRejected { name: text(), reason: String::new() },
+        DatastoreFilling(store_id(1)),
+    ];
+    let report = SchedulerReport {
+        takes_backups: true,
+        fenced_hosts: [text()].into(),
+        problems: problems.into(),
+    };
+    let commands = [
+        ProtectionCommand::EvictTask { id: vm_id(1) },
+        ProtectionCommand::ReportScheduler { replica: 2, report },
+    ];
+    let settings = [
+        Setting::QuotaClaim(demand().charge(berth_model::Bytes(1))),
+        Setting::SchedulerReports(std::sync::Arc::new([(2, SchedulerReport::default())].into())),
+        Setting::KnownBackups(std::sync::Arc::new(
+            [((text(), String::new()), Timestamp(3))].into(),
+        )),
+    ];
+    expect![""].assert_eq(&hex(&encode(&(commands, settings))));
+}

@@ -1,0 +1,80 @@
+//! An empty host is not yet a success: the container VMs that have left it must run again.
+
+use super::drain::POLL_INTERVAL;
+use crate::verbs::polling::retry_unavailable;
+use anyhow::{Context, Result, ensure};
+use berth_cli_base::clock;
+use berth_client::Client;
+use berth_model::notation::escape_line;
+use berth_model::service::TASK_ID_LABEL;
+use berth_model::view::{ContainerVmView, StateView};
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+const NAMED_MAX: usize = 5;
+/// A refusal may be older than the departure of the last container VM.
+const REFUSAL_GRACE: Duration = Duration::from_secs(2);
+
+/// Waits until each container VM has started, or cannot. With `spares_tasks`, tasks may stay down, because a drain
+/// stops only those that their service can spare.
+pub async fn confirm(
+    client: &Client,
+    place: &str,
+    ids: Vec<String>,
+    spares_tasks: bool,
+    deadline: Instant,
+) -> Result<()> {
+    let (mut down, grace_end) = (Vec::new(), clock::now() + REFUSAL_GRACE);
+    for id in BTreeSet::from_iter(ids) {
+        loop {
+            let vm =
+                match retry_unavailable(Some(deadline), async || client.container_vm(&id).await)
+                    .await
+                {
+                    // It was removed, or the caller has only a host's certificate.
+                    Err(error)
+                        if error.problem().is_some_and(|it| matches!(it.status, 403 | 404)) =>
+                    {
+                        break;
+                    }
+                    vm => vm.with_context(|| {
+                        format!("{place} is empty, but its container VMs cannot be checked")
+                    })?,
+                };
+            let Some((why, is_final)) = obstacle(&vm) else { break };
+            if is_final && spares_tasks && vm.meta.labels.contains_key(TASK_ID_LABEL) {
+                break;
+            }
+            if clock::now() >= if is_final { grace_end } else { deadline } {
+                down.push(escape_line(&format!("{} ({why})", vm.name)).to_string());
+                break;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+    let named = down[..down.len().min(NAMED_MAX)].join(", ");
+    ensure!(
+        down.is_empty(),
+        "{place} is empty, but {} of its container VMs did not start elsewhere: {named}; see `berth status`",
+        down.len()
+    );
+    Ok(())
+}
+
+/// Returns the reason why the container VM has not started, and whether waiting is pointless.
+fn obstacle(vm: &ContainerVmView) -> Option<(&str, bool)> {
+    match &vm.state {
+        StateView::Waiting { refused: Some(why) } => Some((&why.summary, true)),
+        StateView::Waiting { refused: None } | StateView::Starting { .. } => {
+            Some(("it is still starting", false))
+        }
+        StateView::Exited { error, started_at_ms: None, .. } if !error.is_empty() => {
+            Some((error, true))
+        }
+        StateView::Pending { .. }
+        | StateView::Created
+        | StateView::Running { .. }
+        | StateView::Exited { .. }
+        | StateView::Removing => None,
+    }
+}

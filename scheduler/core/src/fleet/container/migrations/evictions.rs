@@ -1,0 +1,61 @@
+//! A drain stops a task that cannot move because every other host has its service's maximum of replicas. The task
+//! starts again when a host is free.
+
+use super::immovable;
+use crate::fleet::admit::AdmissionRequest;
+use crate::fleet::{ApplyContext, Fleet};
+use berth_model::availability::{HaPolicy, Mobility};
+use berth_model::change::Answer;
+
+use berth_model::{Change, ContainerId, ContainerVm, Filter, Host, Record, Rejection};
+
+impl Fleet {
+    /// Whether a drain of its host has to stop the container VM.
+    pub(crate) fn needs_eviction(&self, vm: &ContainerVm) -> bool {
+        let service = vm.task().and_then(|task| self.service(task.service));
+        let limit = service.and_then(|it| Some((it.id, it.spec.template.placement.max_per_host?)));
+        let own = vm.state.charged().and_then(|(id, _)| self.host(id));
+        let Some(((service, max), own)) = limit.zip(own) else { return false };
+        let is_full = |host: &Host| {
+            let tasks = self.placed_on(host.id).filter_map(ContainerVm::task);
+            tasks.filter(|it| it.service == service).count() >= max as usize
+        };
+        let matched = self.matched(vm.endpoint(), vm.labels());
+        let request = AdmissionRequest::create(&vm.spec.demand, None).by(vm.endpoint(), &matched);
+        let drain = self.cluster(own.cluster).and_then(|it| it.drain.as_ref());
+        let within = drain.map_or(Some(own.cluster), |drain| drain.to);
+        let is_target = |host: &&Host| {
+            host.id != own.id
+                && within.is_none_or(|id| id == host.cluster)
+                && !self
+                    .admit(host, &request)
+                    .is_err_and(|why| matches!(why.filter(), Filter::Availability | Filter::Rules))
+        };
+        let mut targets = self.hosts().filter(is_target).peekable();
+        self.has_safeguards()
+            && self.may_leave(vm).is_ok()
+            && self.check_live_migratable(vm).is_ok()
+            && HaPolicy::of(&vm.spec).mobility != Mobility::Never
+            && self.hold_on(&Record::Service(service)).is_none()
+            && targets.peek().is_some()
+            && targets.all(is_full)
+    }
+
+    pub(crate) fn project_eviction(&mut self, id: ContainerId) -> bool {
+        self.evict_task(self.at_present(), id).is_ok()
+    }
+
+    pub(in crate::fleet) fn evict_task(&mut self, at: ApplyContext, id: ContainerId) -> Answer {
+        self.check_no_roll_call()?;
+        let vm = self.touchable(at, id)?;
+        let is_drained = vm.state.charged().is_some_and(|(host, _)| {
+            self.drain_of(host).is_some() && self.hold_on(&Record::Host(host)).is_none()
+        });
+        if !is_drained || !self.needs_eviction(vm) {
+            return Err(Rejection::ServiceConflict("no drain has to stop the task".to_owned()));
+        }
+        self.check_minimum(vm).map_err(|why| immovable(vm, why))?;
+        self.order_stop(at, id, true);
+        Ok(Change::ContainerChanged { container: id })
+    }
+}

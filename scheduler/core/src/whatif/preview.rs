@@ -1,0 +1,189 @@
+//! Simulates a planned operation, and finds the protection that it would lower.
+
+use super::moves::{Move, MoveSubject, arrival, finish_drain};
+use super::protection::{Protection, assess};
+use super::simulation::{STEPS_MAX, Simulation};
+use crate::fleet::Fleet;
+use crate::mobility::{EvacuationStep, Mover, StoredObject, plan_evacuation};
+use berth_model::rolling::{HostStep, RollingState, RollingStep};
+use berth_model::{ClusterId, CommandBody, DatastoreId, EndpointId, HostId, Rejection};
+use berth_wire::planted::{self, Bug};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+#[derive(Clone, Debug)]
+pub enum PlannedOperation {
+    /// The command drains or shuts down these hosts.
+    Empty(CommandBody, Vec<HostId>),
+    /// The step starts a rolling maintenance.
+    Roll(ClusterId, RollingStep),
+    /// Each command starts the next move of a balancing plan.
+    Balance(Vec<CommandBody>),
+}
+
+#[derive(Default)]
+pub struct Preview {
+    pub moves: Vec<Move>,
+    /// The final state, or the state in each turn of a rolling maintenance.
+    pub stages: Vec<Stage>,
+    /// The container VMs and volumes that leave shared storage, each with its new datastore.
+    pub unshared: Vec<(StoredObject, DatastoreId)>,
+    /// The reasons why the operation does not finish, other than those in `moves`.
+    pub obstacles: Vec<String>,
+}
+
+pub struct Stage {
+    pub fleet: Arc<Fleet>,
+    /// The outcomes that are worse than before the operation.
+    pub lowered: Protection,
+}
+
+/// The result is incomplete once `is_cancelled` returns true.
+pub fn preview(
+    fleet: &Arc<Fleet>,
+    operation: PlannedOperation,
+    is_cancelled: &dyn Fn() -> bool,
+) -> Result<Preview, Rejection> {
+    let (mut after, mut preview) =
+        (Simulation::of(Arc::clone(fleet)).unless(is_cancelled), Preview::default());
+    let (mut states, mut within) = (Vec::new(), None);
+    match operation {
+        PlannedOperation::Empty(command, hosts) => {
+            after.apply(EndpointId::SYSTEM, command)?;
+            preview.empty(fleet, &mut after, &hosts);
+            let clusters: BTreeSet<_> =
+                hosts.iter().filter_map(|id| Some(fleet.host(*id)?.cluster)).collect();
+            clusters.into_iter().for_each(|cluster| preview.evacuate(&mut after, cluster));
+        }
+        PlannedOperation::Roll(cluster, step) => {
+            after.command(CommandBody::RollMaintenance { cluster, step: RollingStep::Cancel });
+            after.apply(EndpointId::SYSTEM, CommandBody::RollMaintenance { cluster, step })?;
+            (states, within) = (preview.roll(&mut after, cluster), Some(cluster));
+        }
+        PlannedOperation::Balance(commands) => preview.balance(&mut after, commands),
+    }
+    preview.unshared = unshared(fleet, &after.fleet);
+    states.push(if planted::is(Bug::PreviewOfOldState) { Arc::clone(fleet) } else { after.fleet });
+    let assess = |fleet: &Arc<Fleet>| {
+        assess(fleet, |host| within.is_none_or(|id| id == host.cluster), is_cancelled)
+    };
+    let before = assess(fleet);
+    let stage = |fleet| Stage { lowered: assess(&fleet).lowered_from(&before), fleet };
+    preview.stages = states.into_iter().take_while(|_| !is_cancelled()).map(stage).collect();
+    Ok(preview)
+}
+
+impl Preview {
+    fn empty(&mut self, before: &Fleet, after: &mut Simulation<'_>, hosts: &[HostId]) {
+        self.moves.extend(finish_drain(before, after, hosts));
+        let left = hosts.iter().flat_map(|host| after.fleet.reservations_on(*host));
+        self.moves.extend(left.filter(|it| !it.is_for_migration()).map(|held| Move {
+            subject: MoveSubject::Reservation(held.id),
+            from: held.place.host,
+            to: Err(Box::default()),
+            blocker: Some("it holds no usable capacity until its host is back".to_owned()),
+        }));
+    }
+
+    /// Moves the stopped container VMs and the volumes of a cluster, if it is drained.
+    fn evacuate(&mut self, after: &mut Simulation<'_>, cluster: ClusterId) {
+        for _ in 0..STEPS_MAX {
+            let (mut held, mut is_busy) = (BTreeSet::new(), false);
+            for (object, step) in plan_evacuation(&after.fleet, cluster, after.fleet.time()) {
+                if let EvacuationStep::Start(command) = step {
+                    is_busy |= after.apply(EndpointId::SYSTEM, *command).is_ok();
+                } else if let EvacuationStep::Held(why) = step {
+                    held.insert(format!("{} stays: {why}", name(&after.fleet, object)));
+                }
+            }
+            if !is_busy || (after.is_cancelled)() {
+                return self.obstacles.extend(held);
+            }
+            after.finish_moves();
+        }
+    }
+
+    /// Returns the state in each turn. The hosts of a turn return to service together.
+    fn roll(&mut self, after: &mut Simulation<'_>, cluster: ClusterId) -> Vec<Arc<Fleet>> {
+        let (mut mover, mut states) = (Mover::default(), Vec::new());
+        let is_cancelled = after.is_cancelled;
+        for _ in (0..STEPS_MAX).take_while(|_| !is_cancelled()) {
+            let steps = mover.plan_rolling(&after.fleet, after.fleet.time());
+            after.commands(steps.into_iter().filter(|it| matches!(it, CommandBody::RollMaintenance { cluster: own, .. } if *own == cluster)));
+            let before = Arc::clone(&after.fleet);
+            let Some(rolling) = before.rolling_maintenance(cluster).filter(|it| !it.has_ended())
+            else {
+                break;
+            };
+            if rolling.state == RollingState::Stopped {
+                self.obstacles.push(format!("the maintenance would stop: {}", rolling.reason));
+                break;
+            }
+            let hosts: Vec<HostId> = rolling.active().map(|it| it.id).collect();
+            if hosts.is_empty() {
+                continue;
+            }
+            self.empty(&before, after, &hosts);
+            states.push(Arc::clone(&after.fleet));
+            for host in hosts {
+                let worker = String::new;
+                let steps = match after.fleet.is_empty_host(host) {
+                    true => vec![
+                        HostStep::Offer,
+                        HostStep::Claim { worker: worker() },
+                        HostStep::Finish { worker: worker() },
+                        HostStep::Release,
+                    ],
+                    false => vec![HostStep::Fail {
+                        worker: None,
+                        reason: "it cannot be emptied".to_owned(),
+                    }],
+                };
+                after.commands(steps.into_iter().map(|step| CommandBody::RollMaintenance {
+                    cluster,
+                    step: RollingStep::Host { host, step },
+                }));
+            }
+            after.run_until(|_| false);
+        }
+        states
+    }
+
+    fn balance(&mut self, after: &mut Simulation<'_>, commands: Vec<CommandBody>) {
+        let before = Arc::clone(&after.fleet);
+        after.finish_moves();
+        for command in commands {
+            after.command(command);
+            after.finish_moves();
+        }
+        self.moves.extend(after.fleet.containers_changed(&before).filter_map(|(id, _)| {
+            let (from, _) = before.container(id)?.state.charged()?;
+            let to = Ok(arrival(&after.fleet, id, from)?);
+            Some(Move { subject: MoveSubject::ContainerVm(id), from, to, blocker: None })
+        }));
+    }
+}
+
+fn unshared(before: &Fleet, after: &Fleet) -> Vec<(StoredObject, DatastoreId)> {
+    let is_shared = |id| before.datastore(id).is_some_and(|it| it.hosts.len() > 1);
+    let vms = after.containers_changed(before).filter_map(|(id, vm)| {
+        Some((StoredObject::ContainerVm(id), before.container(id)?.datastore?, vm?.datastore?))
+    });
+    let volumes = after.volumes().filter_map(|it| {
+        Some((StoredObject::Volume(it.id), before.volume(it.id)?.datastore()?, it.datastore()?))
+    });
+    let all = vms.chain(volumes).filter(|(_, from, to)| is_shared(*from) && !is_shared(*to));
+    all.map(|(object, _, to)| (object, to)).collect()
+}
+
+fn name(fleet: &Fleet, object: StoredObject) -> String {
+    match object {
+        StoredObject::ContainerVm(id) => {
+            fleet.container(id).map_or_else(|| id.short(), |it| it.name.clone())
+        }
+        StoredObject::Volume(id) => {
+            format!("volume {}", fleet.volume(id).map_or("", |it| &it.name))
+        }
+        StoredObject::Image(_, id) => format!("image {}", id.short()),
+    }
+}
