@@ -68,6 +68,10 @@ fn full_disk_is_reported_and_stalled_vms_resume_without_loss() {
         let stalls = targets.sum_over_nodes("berth_node_vm_stalls_total")?;
         if stalls > 0.0 { Ok(()) } else { Err(format!("{stalls} stalls")) }
     });
+    wait::until(Duration::from_secs(60), "the status lists the paused VM", || {
+        let status = command_line::ok(&cell, 1, &["status"]);
+        if status.contains("a disk cannot be written") { Ok(()) } else { Err(status) }
+    });
     let running = docker.ok(&["ps", "--format", "{{.Names}}"]);
     assert_eq!(running.lines().count(), 2, "{running}");
 

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const EXPIRES: &str = "has a certificate that expires within 30 days";
 const RENEW: &str = "its log says why the renewal fails, and `berth ca issue` replaces it";
 pub const MAKE_SPACE: &str = "enlarge it, or move disks with `berth balance --apply`";
-const SET_CLOCK: &str = "run `chronyc makestep` on the machine whose clock is wrong";
+const SET_CLOCK: &str = "set the wrong clock with `chronyc makestep` or `timedatectl`";
 
 pub struct Schedulers {
     /// `None` while the cell has no leader.

@@ -260,7 +260,12 @@ fn broken_vms(fleet: &Fleet, owner: EndpointId) -> Vec<AttentionView> {
             (false, "its health check fails".to_owned())
         } else {
             let why = Fleet::failed_restart(vm).filter(|_| !lacks_delta(vm))?;
-            (true, format!("berth stopped it, and its next start failed: {why}"))
+            (
+                true,
+                format!(
+                    "berth stopped it, and its next start failed: {why}; start, stop or remove it"
+                ),
+            )
         };
         let name = format!("{}/{}", show::endpoint_name(fleet, vm.endpoint()), vm.name);
         Some(item(critical, "container-vm", &name, summary))
@@ -307,10 +312,7 @@ fn describe_downtime(fleet: &Fleet, vm: &ContainerVm, reason: Downtime) -> Optio
         }
         Downtime::Frozen => {
             let host = show::host_name(fleet, vm.last_host?);
-            (
-                false,
-                format!("stopped until host {host} is back, or until `berth host drain {host}`"),
-            )
+            (false, format!("stopped until host {host} is back, or until it is started"))
         }
         Downtime::Unplaced => return None,
     })

@@ -3,7 +3,7 @@
 use super::drain::POLL_INTERVAL;
 use crate::verbs::polling::retry_unavailable;
 use anyhow::{Context, Result, ensure};
-use berth_cli_base::clock;
+use berth_cli_base::{clock, progress};
 use berth_client::Client;
 use berth_model::notation::escape_line;
 use berth_model::service::TASK_ID_LABEL;
@@ -13,7 +13,9 @@ use std::time::{Duration, Instant};
 
 const NAMED_MAX: usize = 5;
 /// A refusal may be older than the departure of the last container VM.
-const REFUSAL_GRACE: Duration = Duration::from_secs(2);
+const REFUSALS_MAX: u32 = 4;
+const QUIET_POLLS: u32 = 10;
+const START_TIMEOUT_MIN: Duration = Duration::from_secs(30);
 
 /// Waits until each container VM has started, or cannot. With `spares_tasks`, tasks may stay down, because a drain
 /// stops only those that their service can spare.
@@ -24,9 +26,10 @@ pub async fn confirm(
     spares_tasks: bool,
     deadline: Instant,
 ) -> Result<()> {
-    let (mut down, grace_end) = (Vec::new(), clock::now() + REFUSAL_GRACE);
+    let (mut down, deadline) = (Vec::new(), deadline.max(clock::now() + START_TIMEOUT_MIN));
     for id in BTreeSet::from_iter(ids) {
-        loop {
+        let mut refusals = 0;
+        for poll in 0.. {
             let vm =
                 match retry_unavailable(Some(deadline), async || client.container_vm(&id).await)
                     .await
@@ -45,7 +48,12 @@ pub async fn confirm(
             if is_final && spares_tasks && vm.meta.labels.contains_key(TASK_ID_LABEL) {
                 break;
             }
-            if clock::now() >= if is_final { grace_end } else { deadline } {
+            if poll == QUIET_POLLS {
+                progress::line(&format!("{}: starting", vm.name));
+            }
+            refusals += u32::from(is_final);
+            if is_final && (refusals > REFUSALS_MAX || !down.is_empty()) || clock::now() >= deadline
+            {
                 down.push(escape_line(&format!("{} ({why})", vm.name)).to_string());
                 break;
             }

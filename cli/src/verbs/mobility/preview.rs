@@ -43,6 +43,9 @@ pub async fn warn(client: &Client, request: &PreviewRequest) -> Vec<String> {
             if error.problem().is_some_and(|it| {
                 (400..429).contains(&it.status) && !it.detail.starts_with("no such path")
             }) => {}
+        Ok(Err(error))
+            if matches!(request, PreviewRequest::Balance { .. })
+                && error.problem().is_some_and(|it| it.status == 404) => {}
         Ok(Err(_)) | Err(_) => warnings::print([
             "no preview is available; check `berth get risks` afterwards".to_owned(),
         ]),

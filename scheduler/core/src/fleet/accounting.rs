@@ -99,7 +99,9 @@ impl Fleet {
         if let Some(kind) = event_for(&before, &after) {
             self.emit(at, after.endpoint(), Subject::ContainerVm(id), kind);
         }
-        self.emit_actions(at, &before, &after);
+        if !self.is_scratch {
+            self.emit_actions(at, &before, &after);
+        }
         self.follow_client(at, &before, Some(&after));
         let comes_or_goes = before.state.charged().is_some() != after.state.charged().is_some();
         self.containers.insert(id, Arc::new(after));
@@ -192,7 +194,9 @@ impl Fleet {
         if !before.is_some_and(|before| has_same_leases(before, vm)) {
             self.indexes.add_leases(vm);
         }
-        self.hash.add(hash::container_state(vm));
+        if !self.is_scratch {
+            self.hash.add(hash::container_state(vm));
+        }
         if let Some(id) = vm.reservation.filter(|id| self.reservations.contains_key(id)) {
             self.claim(id, vm.id, Way::In);
         }
@@ -205,7 +209,9 @@ impl Fleet {
         if let Some(id) = vm.reservation {
             self.claim(id, vm.id, Way::Out);
         }
-        self.hash.take(hash::container_state(vm));
+        if !self.is_scratch {
+            self.hash.take(hash::container_state(vm));
+        }
         if !after.is_some_and(|after| has_same_leases(vm, after)) {
             self.indexes.take_leases(vm);
         }

@@ -499,7 +499,8 @@ impl Fleet {
 }
 
 fn usage_of(vm: &ContainerVm) -> Usage {
-    let charge = vm.state.charged().map_or(Resources::default(), |(_, charge)| charge);
+    let charge: Resources =
+        vm.state.charged().map(|(_, it)| it).or(vm.extension.quota_claim()).unwrap_or_default();
     let disk = vm.spec.demand.disk_total();
     Usage { cpu: charge.cpu, memory: charge.memory, disk, containers: 1 }
 }

@@ -167,6 +167,8 @@ pub struct Fleet {
     /// Sum of the hashes of all objects in the fleet, except for the collections that maintain
     /// their own sum.
     hash: hash::HashSum,
+    /// See [`Self::into_scratch`].
+    is_scratch: bool,
 }
 
 /// The log position of a command, and the endpoint on whose behalf it runs.

@@ -37,6 +37,13 @@ impl Fleet {
         fleet
     }
 
+    /// Saves work in a copy that only predicts placements. Its hash and its Docker events become meaningless.
+    pub(crate) fn into_scratch(mut self) -> Fleet {
+        self.is_scratch = true;
+        self.availability.stop_hashing();
+        self
+    }
+
     pub(crate) fn project_hosts(&mut self, hosts: impl IntoIterator<Item = ProjectedHostLoad>) {
         for projected in hosts {
             let ProjectedHostLoad { id, load, held } = projected;

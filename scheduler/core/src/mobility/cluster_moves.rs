@@ -350,7 +350,7 @@ fn may_leave_cluster(fleet: &Fleet, vm: &ContainerVm, cluster: ClusterId) -> boo
 }
 
 /// A cluster in a drain or a rolling maintenance does not take part, because its load is temporary.
-fn takes_part(fleet: &Fleet, cluster: &Cluster, mode: BalancingMode) -> bool {
+pub(super) fn takes_part(fleet: &Fleet, cluster: &Cluster, mode: BalancingMode) -> bool {
     fleet.cell_balancing(cluster.id).clusters.includes(mode)
         && fleet.allows_automatic_moves(cluster.id)
         && cluster.drain.is_none()

@@ -85,6 +85,8 @@ pub(super) struct MoveTarget {
     /// Number of VMs in the group whose disks must be copied because the target host cannot reach
     /// them. They count twice for a host without shared storage, where they could not fail over.
     copies: usize,
+    /// Whether the host is a reserved failover host.
+    is_reserved: bool,
     /// The host's score under the cluster's placement strategy. Lower is better.
     score: u64,
 }
@@ -116,17 +118,25 @@ impl MoveTarget {
             penalty: Penalty::default(),
             violated: Vec::new(),
             copies: 0,
+            is_reserved: false,
             score: 0,
         }
     }
 
     /// Returns a sort key for the quality of this target host: violated required rules, cold
-    /// migrations, disk copies, penalty from preferred rules, and number of moves. Lower is better.
+    /// migrations, use of a failover host, disk copies, penalty from preferred rules, and number of moves. Lower is better.
     /// Targets with equal keys are interchangeable, so the planner does not wait for a busy target
     /// if an equal one is free.
-    pub fn class(&self) -> (usize, usize, usize, u64, usize) {
+    pub fn class(&self) -> (usize, usize, bool, usize, u64, usize) {
         let cold = self.moves.iter().filter(|one| one.manner == Manner::Cold).count();
-        (self.violated.len(), cold, self.copies, self.penalty.all, self.moves.len())
+        (
+            self.violated.len(),
+            cold,
+            self.is_reserved,
+            self.copies,
+            self.penalty.all,
+            self.moves.len(),
+        )
     }
 }
 
@@ -272,9 +282,9 @@ impl MoveGroup {
 
     /// Whether a target violates no rule, and takes every VM live that allows it.
     fn is_ideal(&self, target: &MoveTarget) -> bool {
-        let (violated, cold, _, penalty, _) = target.class();
+        let (violated, cold, is_reserved, _, penalty, _) = target.class();
         let always_cold = self.members.iter().filter(|it| it.mode == Ok(Manner::Cold)).count();
-        violated == 0 && penalty == 0 && cold <= always_cold
+        violated == 0 && !is_reserved && penalty == 0 && cold <= always_cold
     }
 
     fn examine<'a>(&self, hosts: impl Iterator<Item = &'a Host>, search: &mut TargetSearch) {
@@ -285,10 +295,7 @@ impl MoveGroup {
             match self.screen(host, LoadBasis::Now) {
                 Ok(moves) if moves.is_empty() => {}
                 Ok(moves) => {
-                    let score = match fleet.is_reserved_for_failover(host) {
-                        true => u64::MAX,
-                        false => scan::fill_score(fleet, &guides, host, self.charge_on(host)).key(),
-                    };
+                    let score = scan::fill_score(fleet, &guides, host, self.charge_on(host)).key();
                     let penalty = self.penalty_at(|_| Some(host));
                     let needs_copy = |one: &&MoveGroupMember| {
                         let own = moves.iter().find(|it| it.container == one.candidate.vm.id);
@@ -313,6 +320,7 @@ impl MoveGroup {
                         violated,
                         copies,
                         score,
+                        is_reserved: fleet.is_reserved_for_failover(host),
                     });
                 }
                 Err(TargetRefusal::Refused(refusal)) => refusals.refuse(host.id, refusal),

@@ -408,7 +408,7 @@ impl<'a> Round<'a> {
             {
                 return MoveAttempt::Stuck(immovable(&group.first().vm, why));
             }
-            if reason.cause == Cause::Balance
+            if (reason.cause == Cause::Balance || group.is_copying())
                 && let Err(why) =
                     self.margins.check(&self.projected, &after, group.first().cluster, target.host)
             {

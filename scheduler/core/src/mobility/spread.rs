@@ -1,8 +1,10 @@
 //! Restores the spread of a service's replicas by live migration.
 
+use super::cluster_moves::takes_part;
 use super::move_group::{MoveGroup, MoveInitiator, MoveTarget};
 use super::round::{MoveAttempt, Round};
 use crate::fleet::Fleet;
+use berth_model::availability::BalancingMode;
 use berth_model::mobility::{Cause, Manner, MigrationReason, Move};
 use berth_model::{ContainerId, Host, HostId, Scope};
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,7 +24,9 @@ impl Round<'_> {
         if !matches!(attempt, MoveAttempt::Stuck(_)) {
             return attempt;
         }
-        self.spread_over_clusters(id, reason).unwrap_or(attempt)
+        // Apply allows no move back into another cluster.
+        self.spread_over_clusters(id, MigrationReason { cause: Cause::Rule, ..reason })
+            .unwrap_or(attempt)
     }
 
     fn spread_over_clusters(
@@ -33,8 +37,7 @@ impl Round<'_> {
         let hosts = emptier_elsewhere(&self.projected, id).filter(|it| !it.is_empty())?;
         let group = MoveGroup::of(&self.projected, id, MoveInitiator::Copying)?;
         let hosts = hosts.iter().filter_map(|id| self.projected.host(*id));
-        let hosts = hosts
-            .filter(|it| self.is_settled(it.id) && self.fleet.allows_automatic_moves(it.cluster));
+        let hosts = hosts.filter(|it| self.is_settled(it.id));
         let mut targets = group.targets_among(hosts, None).ok()?;
         targets.retain(|target| is_better(&group, target));
         Some(self.propose_best_target(&group, targets, reason))
@@ -55,7 +58,9 @@ fn is_better(group: &MoveGroup, target: &MoveTarget) -> bool {
 fn emptier_elsewhere(fleet: &Fleet, id: ContainerId) -> Option<BTreeSet<HostId>> {
     let vm = fleet.container(id)?;
     let (service, own) = (fleet.service(vm.task()?.service)?, fleet.host(vm.state.charged()?.0)?);
-    let mut found = BTreeSet::new();
+    let is_open =
+        |id| fleet.cluster(id).is_some_and(|it| takes_part(fleet, it, BalancingMode::Advise));
+    let mut found = is_open(own.cluster).then(BTreeSet::new)?;
     for scope in service.spec.template.placement.spread.iter().filter(|it| **it != Scope::Host) {
         let mut counts = BTreeMap::<_, u32>::new();
         for host in fleet.tasks_of(service.id).filter_map(|it| fleet.host(it.state.charged()?.0)) {
@@ -63,7 +68,9 @@ fn emptier_elsewhere(fleet: &Fleet, id: ContainerId) -> Option<BTreeSet<HostId>>
         }
         let count = |host: &Host| counts.get(&fleet.bucket(host, scope)).copied().unwrap_or(0);
         let others = fleet.hosts_allowed(vm.endpoint()).filter(|it| it.cluster != own.cluster);
-        found.extend(others.filter(|it| count(it) + 1 < count(own)).map(|it| it.id));
+        found.extend(
+            others.filter(|it| count(it) + 1 < count(own) && is_open(it.cluster)).map(|it| it.id),
+        );
     }
     Some(found)
 }

@@ -172,7 +172,10 @@ impl Planner {
         self.refresh();
         let ahead = draft.ahead(&self.open);
         let accepts = |host| affinity_groups::takes_all(ahead, host, &[vm.id]);
-        let place = self.index.as_mut()?.decide_among(query, accepts)?;
+        let index = self.index.as_mut()?;
+        let place = index
+            .decide_among(query, accepts)
+            .or_else(|| index.decide_last_resort(query).filter(|it| accepts(it.host)))?;
         self.start(vm, query, &place, draft)
     }
 

@@ -76,14 +76,16 @@ pub(super) fn is_barrier(fleet: &Fleet, vm: &ContainerVm, decision: &Decision) -
                 })
         }
         Decision::Host { host, .. } | Decision::Bound { host, .. } => {
-            reservation.is_some_and(|it| {
-                let has_other_nodes =
-                    matches!(decision, Decision::Bound { numa, .. } if *numa != it.place.numa);
-                it.place.host != *host
-                    || has_other_nodes
-                    || has_other_rules(it)
-                    || !fleet.is_takeover(it, &vm.spec.demand)
-            })
+            // Its first client protects a file server from preemption.
+            fleet.file_servers_of(vm).any(|it| !fleet.is_needed(it))
+                || reservation.is_some_and(|it| {
+                    let has_other_nodes =
+                        matches!(decision, Decision::Bound { numa, .. } if *numa != it.place.numa);
+                    it.place.host != *host
+                        || has_other_nodes
+                        || has_other_rules(it)
+                        || !fleet.is_takeover(it, &vm.spec.demand)
+                })
         }
         Decision::Displace { victims, .. } => victims.iter().any(|victim| match victim {
             Victim::Reservation(_) => true,

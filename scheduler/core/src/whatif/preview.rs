@@ -2,11 +2,13 @@
 
 use super::moves::{Move, MoveSubject, arrival, finish_drain};
 use super::protection::{Protection, assess};
-use super::simulation::{STEPS_MAX, Simulation};
+use super::simulation::{STEPS_MAX, Simulation, placement_of};
 use crate::fleet::Fleet;
 use crate::mobility::{EvacuationStep, Mover, StoredObject, plan_evacuation};
 use berth_model::rolling::{HostStep, RollingState, RollingStep};
-use berth_model::{ClusterId, CommandBody, DatastoreId, EndpointId, HostId, Rejection};
+use berth_model::{
+    ClusterId, CommandBody, DatastoreId, EndpointId, Host, HostFacts, HostId, Rejection, Victim,
+};
 use berth_wire::planted::{self, Bug};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,7 +26,7 @@ pub enum PlannedOperation {
 #[derive(Default)]
 pub struct Preview {
     pub moves: Vec<Move>,
-    /// The final state, or the state in each turn of a rolling maintenance.
+    /// The state in each turn of a rolling maintenance, and then the final state.
     pub stages: Vec<Stage>,
     /// The container VMs and volumes that leave shared storage, each with its new datastore.
     pub unshared: Vec<(StoredObject, DatastoreId)>,
@@ -50,32 +52,44 @@ pub fn preview(
     match operation {
         PlannedOperation::Empty(command, hosts) => {
             after.apply(EndpointId::SYSTEM, command)?;
-            preview.empty(fleet, &mut after, &hosts);
+            after.drain(&hosts);
             let clusters: BTreeSet<_> =
                 hosts.iter().filter_map(|id| Some(fleet.host(*id)?.cluster)).collect();
             clusters.into_iter().for_each(|cluster| preview.evacuate(&mut after, cluster));
+            preview.empty(fleet, &mut after, &hosts);
         }
         PlannedOperation::Roll(cluster, step) => {
             after.command(CommandBody::RollMaintenance { cluster, step: RollingStep::Cancel });
             after.apply(EndpointId::SYSTEM, CommandBody::RollMaintenance { cluster, step })?;
             (states, within) = (preview.roll(&mut after, cluster), Some(cluster));
         }
+        PlannedOperation::Balance(commands) if commands.is_empty() => return Ok(preview),
         PlannedOperation::Balance(commands) => preview.balance(&mut after, commands),
     }
     preview.unshared = unshared(fleet, &after.fleet);
-    states.push(if planted::is(Bug::PreviewOfOldState) { Arc::clone(fleet) } else { after.fleet });
-    let assess = |fleet: &Arc<Fleet>| {
-        assess(fleet, |host| within.is_none_or(|id| id == host.cluster), is_cancelled)
+    let last = if planted::is(Bug::PreviewOfOldState) { Arc::clone(fleet) } else { after.fleet };
+    let before = assess(fleet, |_| true, is_cancelled);
+    let stage = |(fleet, within): (Arc<Fleet>, Option<ClusterId>)| {
+        let now = assess(&fleet, |host| within.is_none_or(|id| id == host.cluster), is_cancelled);
+        Stage { lowered: now.lowered_from(&before), fleet }
     };
-    let before = assess(fleet);
-    let stage = |fleet| Stage { lowered: assess(&fleet).lowered_from(&before), fleet };
-    preview.stages = states.into_iter().take_while(|_| !is_cancelled()).map(stage).collect();
+    // A maintenance can have many turns, so these assess only its own cluster.
+    let all = states.into_iter().map(|it| (it, within)).chain([(last, None)]);
+    preview.stages = all.take_while(|_| !is_cancelled()).map(stage).collect();
     Ok(preview)
 }
 
 impl Preview {
     fn empty(&mut self, before: &Fleet, after: &mut Simulation<'_>, hosts: &[HostId]) {
         self.moves.extend(finish_drain(before, after, hosts));
+        let victims: BTreeSet<Victim> =
+            std::mem::take(&mut after.victims).into_values().flatten().collect();
+        self.moves.extend(
+            victims
+                .into_iter()
+                .filter_map(|it| preemption(before, &after.fleet, it))
+                .filter(|it| !hosts.contains(&it.from)),
+        );
         let left = hosts.iter().flat_map(|host| after.fleet.reservations_on(*host));
         self.moves.extend(left.filter(|it| !it.is_for_migration()).map(|held| Move {
             subject: MoveSubject::Reservation(held.id),
@@ -105,7 +119,7 @@ impl Preview {
 
     /// Returns the state in each turn. The hosts of a turn return to service together.
     fn roll(&mut self, after: &mut Simulation<'_>, cluster: ClusterId) -> Vec<Arc<Fleet>> {
-        let (mut mover, mut states) = (Mover::default(), Vec::new());
+        let (mut mover, mut states, mut idle) = (Mover::default(), Vec::new(), 0);
         let is_cancelled = after.is_cancelled;
         for _ in (0..STEPS_MAX).take_while(|_| !is_cancelled()) {
             let steps = mover.plan_rolling(&after.fleet, after.fleet.time());
@@ -120,31 +134,25 @@ impl Preview {
                 break;
             }
             let hosts: Vec<HostId> = rolling.active().map(|it| it.id).collect();
-            if hosts.is_empty() {
+            idle = if hosts.is_empty() { idle + 1 } else { 0 };
+            if idle > rolling.hosts.len() {
+                self.obstacles.push(
+                    "the maintenance would wait for a host with a scheduler in another cluster"
+                        .to_owned(),
+                );
+                break;
+            } else if idle > 0 {
                 continue;
             }
             self.empty(&before, after, &hosts);
-            states.push(Arc::clone(&after.fleet));
-            for host in hosts {
-                let worker = String::new;
-                let steps = match after.fleet.is_empty_host(host) {
-                    true => vec![
-                        HostStep::Offer,
-                        HostStep::Claim { worker: worker() },
-                        HostStep::Finish { worker: worker() },
-                        HostStep::Release,
-                    ],
-                    false => vec![HostStep::Fail {
-                        worker: None,
-                        reason: "it cannot be emptied".to_owned(),
-                    }],
-                };
-                after.commands(steps.into_iter().map(|step| CommandBody::RollMaintenance {
-                    cluster,
-                    step: RollingStep::Host { host, step },
-                }));
-            }
+            let turn = Arc::clone(&after.fleet);
+            states.push(Arc::clone(&turn));
+            after.commands(
+                hosts.iter().filter_map(|id| turn.host(*id)).flat_map(|host| work_on(&turn, host)),
+            );
+            let drained = Arc::clone(&after.fleet);
             after.run_until(|_| false);
+            self.empty(&drained, after, &[]);
         }
         states
     }
@@ -162,6 +170,45 @@ impl Preview {
             Some(Move { subject: MoveSubject::ContainerVm(id), from, to, blocker: None })
         }));
     }
+}
+
+/// Returns the commands with which a tool reboots a host in its turn.
+fn work_on(fleet: &Fleet, own: &Host) -> Vec<CommandBody> {
+    let (host, cluster, worker) = (own.id, own.cluster, String::new);
+    let step =
+        |step| CommandBody::RollMaintenance { cluster, step: RollingStep::Host { host, step } };
+    if !fleet.is_empty_host(host) {
+        return vec![step(HostStep::Fail {
+            worker: None,
+            reason: "it cannot be emptied".to_owned(),
+        })];
+    }
+    let mut facts = Box::new(HostFacts::clone(&own.facts));
+    facts.labels.retain(|name, _| !own.meta.labels.contains_key(name));
+    vec![
+        step(HostStep::Offer),
+        step(HostStep::Claim { worker: worker() }),
+        CommandBody::HostSilent { host },
+        CommandBody::HostSeen { host, facts },
+        step(HostStep::Finish { worker: worker() }),
+        step(HostStep::Release),
+    ]
+}
+
+/// Returns `None` for a victim that had no host before the operation.
+fn preemption(before: &Fleet, after: &Fleet, victim: Victim) -> Option<Move> {
+    let (subject, from, to) = match victim {
+        Victim::ContainerVm(id) => (
+            MoveSubject::ContainerVm(id),
+            before.container(id)?.state.charged()?.0,
+            after.container(id).and_then(placement_of),
+        ),
+        Victim::Reservation(id) => {
+            (MoveSubject::Reservation(id), before.reservation(id)?.place.host, None)
+        }
+    };
+    let blocker = to.is_none().then(|| "work of a higher priority preempts it".to_owned());
+    Some(Move { subject, from, to: to.ok_or_else(Box::default), blocker })
 }
 
 fn unshared(before: &Fleet, after: &Fleet) -> Vec<(StoredObject, DatastoreId)> {

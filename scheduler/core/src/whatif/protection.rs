@@ -119,11 +119,7 @@ pub type Judgements = BTreeMap<usize, BTreeMap<ContainerId, Outcome>>;
 impl Losses {
     pub fn of(fleet: &Arc<Fleet>, wanted: impl Fn(&Host) -> bool) -> Losses {
         // A migrating VM counts on its target.
-        let fleet = if fleet.migrations().len() == 0 {
-            Arc::clone(fleet)
-        } else {
-            Arc::new(fleet.settled())
-        };
+        let fleet = Arc::new(fleet.settled().into_scratch());
         Losses { all: losses(&fleet, wanted).into_iter().map(Arc::new).collect(), fleet }
     }
 

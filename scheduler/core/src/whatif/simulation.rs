@@ -145,12 +145,15 @@ impl<'a> Simulation<'a> {
 
     /// Runs the nodes and the planner until `is_done` returns true or there is no more progress.
     pub fn run_until(&mut self, is_done: impl Fn(&Fleet) -> bool) {
-        for _ in 0..STEPS_MAX {
+        for step in 0..STEPS_MAX {
             if is_done(&self.fleet) || (self.is_cancelled)() {
                 return;
             }
-            let is_busy =
-                self.fence() | self.report() | self.reconcile_file_servers(false) | self.plan();
+            // The leader plans before it looks for further runs to fence.
+            let is_busy = (step == 0 || self.fence())
+                | self.report()
+                | self.reconcile_file_servers(false)
+                | self.plan();
             if !(is_busy || self.await_restart() || self.reconcile_file_servers(true)) {
                 return;
             }
@@ -177,7 +180,9 @@ impl<'a> Simulation<'a> {
             for command in mover.plan_clearing(&self.fleet, now) {
                 is_busy |= self.apply(EndpointId::SYSTEM, command).is_ok();
             }
-            let is_empty = |host: &HostId| self.fleet.placed_on(*host).next().is_none();
+            let is_empty = |host: &HostId| {
+                self.fleet.host(*host).is_none_or(|it| self.fleet.load_of_host(it).placed == 0)
+            };
             if !is_busy && (has_paused || hosts.iter().all(is_empty)) {
                 return;
             }

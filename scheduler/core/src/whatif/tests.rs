@@ -97,7 +97,7 @@ fn host_loss_places_higher_priority_first_and_explains_refusals() {
 }
 
 #[test]
-fn dedicated_failover_host_is_used_after_host_loss_but_not_for_drain() {
+fn dedicated_failover_host_is_used_after_host_loss_and_for_a_drain_that_needs_it() {
     let mut cell = cell_with_failover(3);
     run_of(&mut cell, 1, 1, cpus(3));
     let policy = ClusterPolicy {
@@ -111,9 +111,7 @@ fn dedicated_failover_host_is_used_after_host_loss_but_not_for_drain() {
     let lost = moves(&cell, &WhatIfQuery::LoseHosts { hosts: vec![host_id(1)] });
     assert_eq!(targets(&lost), [Some(host_id(3))]);
     let drained = moves(&cell, &WhatIfQuery::Drain { host: host_id(1) });
-    assert_eq!(targets(&drained), [None]);
-    let why = drained[0].to.as_ref().unwrap_err();
-    assert_eq!(why.refused.get(&Filter::Admission), Some(&1));
+    assert_eq!(targets(&drained), [Some(host_id(3))]);
 }
 
 #[test]

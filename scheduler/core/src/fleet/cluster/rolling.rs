@@ -289,9 +289,9 @@ impl Fleet {
         own.is_some_and(|it| it.phase.is_active() && !it.keeps_maintenance)
     }
 
-    /// At the end of a cluster's drain, leaves an active host to the rolling maintenance. Returns
+    /// At the end of a cluster's drain or a shutdown, leaves an active host to the rolling maintenance. Returns
     /// whether the host is active.
-    pub(super) fn hand_over_to_rolling(
+    pub(in crate::fleet) fn hand_over_to_rolling(
         &mut self,
         at: ApplyContext,
         cluster: ClusterId,

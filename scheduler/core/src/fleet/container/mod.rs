@@ -233,6 +233,10 @@ impl Fleet {
         let vm = self.touchable(at, id)?;
         let order = order.unwrap_or_else(|| own_stop(vm));
         check_signal(order.signal)?;
+        if self.has_safeguards() && Fleet::failed_restart(vm).is_some() {
+            // The client accepts that it is down.
+            self.change_container(at, id, |vm| vm.restarts.pause_ms = 0);
+        }
         self.unfreeze(id);
         let vm = self.touchable(at, id)?;
         let will_restart = vm.displaced || vm.comes_back;

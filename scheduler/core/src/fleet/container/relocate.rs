@@ -193,6 +193,8 @@ impl Fleet {
         }
         let freed =
             (self.feature_level >= FeatureLevel::UNUSED_DELTAS).then(|| self.without_delta(vm));
+        let is_admitted = self.has_safeguards() && self.is_admitted(vm);
+        let freed = freed.map(|it| if is_admitted { it.without_failover_hosts() } else { it });
         let fleet = freed.as_ref().unwrap_or(self);
         let target = fleet.datastore(datastore).ok_or(Rejection::NoSuchDatastore(datastore))?;
         let matched = self.matched(vm.endpoint(), vm.labels());

@@ -155,7 +155,7 @@ impl Fleet {
     }
 
     /// Records a refused restart as a failed start, so that the restart policy retries later.
-    fn fail_restart(&mut self, at: ApplyContext, id: ContainerId, refused: &Rejection) {
+    pub(super) fn fail_restart(&mut self, at: ApplyContext, id: ContainerId, refused: &Rejection) {
         self.change_container(at, id, |vm| {
             let end = RunEnd { code: NOT_STARTED, lasted_ms: None, stop_requested: false };
             vm.restarts = next(vm.spec.restart, vm.restarts, end, at.time);

@@ -70,7 +70,11 @@ impl PlacementIndex {
         let query = PlacementQuery { delta: Delta::Anywhere, instead_of: None, ..*query };
         let decide =
             |within| scan::decide(&freed, &self.guides, &PlacementQuery { within, ..query });
-        let place = query.lost_in.and_then(|home| decide(Some(home))).or_else(|| decide(None))?;
+        let place = query
+            .lost_in
+            .and_then(|home| decide(Some(home)))
+            .or_else(|| decide(None))
+            .or_else(|| scan::decide_last_resort(&freed, &query))?;
         place.delta.filter(|datastore| vm.datastore != Some(*datastore))
     }
 

@@ -214,6 +214,7 @@ fn frozen_container_keeps_its_quota_until_it_runs_or_is_stopped() {
         if is_stopped {
             driver.stop(1);
         }
+        driver.elect_leader(Fleet::decode(&driver.cell.fleet.encode()).unwrap());
         assert_eq!(driver.admits(2, "", demand()), is_stopped);
         driver.apply(CommandBody::SetMaintenance { host, maintenance: false }).unwrap();
         driver.run(1000);

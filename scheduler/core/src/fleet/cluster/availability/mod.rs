@@ -87,6 +87,7 @@ struct AvailabilityIndexes {
     /// Sum of the hashes of the entries in `StoredAvailability`, excluding the counters
     /// `incidents_opened` and `fences_ordered`.
     hash: hash::HashSum,
+    is_scratch: bool,
 }
 
 impl Availability {
@@ -98,6 +99,10 @@ impl Availability {
         stored.leftovers.iter().for_each(|entry| derived.hash.add(hash::auxiliary_entry(&entry)));
         let unexamined = derived.open.keys().copied().collect();
         Availability { stored, derived, changed: 0, unexamined }
+    }
+
+    pub fn stop_hashing(&mut self) {
+        self.derived.is_scratch = true;
     }
 
     pub fn for_snapshot(&self) -> StoredAvailability {
@@ -153,7 +158,9 @@ impl Availability {
 
 impl AvailabilityIndexes {
     fn add(&mut self, incident: &Incident) {
-        self.hash.add(hash::auxiliary_entry(incident));
+        if !self.is_scratch {
+            self.hash.add(hash::auxiliary_entry(incident));
+        }
         if incident.ended.is_none() && incident.finding == Finding::DatastoreLost {
             self.datastore_losses.insert(incident.host, incident.number);
         } else if incident.ended.is_none() {
@@ -169,7 +176,9 @@ impl AvailabilityIndexes {
     }
 
     fn take(&mut self, incident: &Incident) {
-        self.hash.take(hash::auxiliary_entry(incident));
+        if !self.is_scratch {
+            self.hash.take(hash::auxiliary_entry(incident));
+        }
         if incident.ended.is_none() && incident.finding == Finding::DatastoreLost {
             self.datastore_losses.remove(&incident.host);
         } else if incident.ended.is_none() {

@@ -127,7 +127,10 @@ impl Fleet {
         if !was_silent && host.facts.boot_id == shutdown.boot_id {
             return;
         }
-        let maintenance = shutdown.keeps_maintenance;
+        let (cluster, is_kept) = (host.cluster, shutdown.keeps_maintenance);
+        // A rolling maintenance that has taken the host since the shutdown returns it to service.
+        let maintenance =
+            is_kept || self.has_safeguards() && self.hand_over_to_rolling(at, cluster, id, false);
         self.end_drain(id);
         // Cannot fail, because the host exists.
         let _ = self.set_maintenance(at, id, maintenance);
@@ -178,13 +181,20 @@ impl Fleet {
         if !has_ended || self.shutdown_of(host).is_some() || self.roll_call.is_some() {
             return;
         }
-        // The start fails, and the VM stays stopped, if another container took its volume or port
+        // The start fails if another container took its volume or port
         // during the host's shutdown. If only the original host refuses the VM, the VM waits for
         // another host.
-        if self.start_container(at, id).is_ok() {
+        let outcome = self.start_container(at, id);
+        if outcome.is_ok() {
             self.change_container(at, id, |vm| vm.restarts.pause_ms = PAUSE_UNASKED_MS);
             self.mark_admitted(at, id);
             let _ = self.start_on(at, id, host, false);
+        } else if let Err(refused) = outcome
+            && self.has_safeguards()
+            && self.container(id).is_some_and(|vm| vm.task().is_none() && vm.has_ended())
+        {
+            self.change_container(at, id, |vm| vm.restarts.pause_ms = PAUSE_UNASKED_MS);
+            self.fail_restart(at, id, &refused);
         }
         self.unfreeze(id);
     }

@@ -17,7 +17,10 @@ impl Fleet {
         let own = vm.state.charged().and_then(|(id, _)| self.host(id));
         let Some(((service, max), own)) = limit.zip(own) else { return false };
         let is_full = |host: &Host| {
-            let tasks = self.placed_on(host.id).filter_map(ContainerVm::task);
+            let tasks = self
+                .placed_on(host.id)
+                .filter(|it| !it.state.is_stopping())
+                .filter_map(ContainerVm::task);
             tasks.filter(|it| it.service == service).count() >= max as usize
         };
         let matched = self.matched(vm.endpoint(), vm.labels());
@@ -37,6 +40,9 @@ impl Fleet {
             && self.check_live_migratable(vm).is_ok()
             && HaPolicy::of(&vm.spec).mobility != Mobility::Never
             && self.hold_on(&Record::Service(service)).is_none()
+            && self
+                .service(service)
+                .is_some_and(|it| it.spec.minimum() > 0 || self.ready_replicas(service) > 1)
             && targets.peek().is_some()
             && targets.all(is_full)
     }

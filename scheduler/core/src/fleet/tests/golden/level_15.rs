@@ -106,5 +106,5 @@ fn encodings_for_reports_and_claims_are_stable() {
             [((text(), String::new()), Timestamp(3))].into(),
         )),
     ];
-    expect![""].assert_eq(&hex(&encode(&(commands, settings))));
+    expect!["022001010101010101010101010101010101010101010101010101010101010101010302010101610800010203040161050601610007100101010101010101010101010101010115fbe803fc01000040160102000000170101610003"].assert_eq(&hex(&encode(&(commands, settings))));
 }
