@@ -95,7 +95,7 @@ pub struct HostDrainView {
     pub left: Vec<LeavingView>,
     /// Names of container VMs that were stopped for the shutdown and restart on this host.
     pub frozen: Vec<String>,
-    /// Ids of client reservations on the host. They are never moved.
+    /// Ids of client reservations on the host. The drain waits until they are released or moved.
     pub placements: Vec<String>,
 }
 

@@ -110,5 +110,6 @@ pub struct PreviewView {
     /// The risks that the operation would add, each with only the workloads that are newly at risk.
     pub risks: Vec<RiskView>,
     /// The reasons why the operation would not finish, other than those in `moves`.
+    #[serde(default)]
     pub obstacles: Vec<String>,
 }

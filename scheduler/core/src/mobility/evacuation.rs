@@ -11,7 +11,7 @@ use crate::fleet::{Fleet, datastores_of_vm, immovable};
 use berth_model::mobility::{Cause, DiskMove, Manner, MigrationBlocker, MigrationReason, Move};
 use berth_model::{
     Bytes, ClusterId, CommandBody, ContainerId, ContainerVm, Datastore, DatastoreId, EndpointId,
-    FeatureLevel, Host, HostState, Image, ImageId, JobState, Rejection, Timestamp, Volume,
+    FeatureLevel, Host, HostState, Image, ImageId, JobState, Rejection, Timestamp, VmState, Volume,
     VolumeId, VolumeState, VolumeWork,
 };
 use std::cmp::Reverse;
@@ -185,7 +185,10 @@ impl Evacuation<'_> {
         if let Some(failure) = self.history.failure(vm.id).filter(|it| self.now < it.until) {
             return EvacuationStep::Failed(failure.why.clone());
         }
-        if self.searches_left == 0 {
+        // The planner moves an unused delta disk to where the container VM can start, and would undo this move.
+        let is_being_placed = matches!(vm.state, VmState::Waiting { refused: None, .. })
+            && fleet.has_unused_delta(vm);
+        if is_being_placed || self.searches_left == 0 {
             return EvacuationStep::Later;
         }
         self.searches_left -= 1;

@@ -154,7 +154,9 @@ impl Planner {
         query: &PlacementQuery<'_>,
         draft: &DraftPlan,
     ) -> Option<(Decision, Ticket)> {
-        let index = self.index.as_mut().filter(|_| vm.datastore.is_some())?;
+        // An unconfirmed container VM may have been removed since the backup, so nothing is stopped for it.
+        let may_preempt = vm.datastore.is_some() && !vm.extension.unconfirmed();
+        let index = self.index.as_mut().filter(|_| may_preempt)?;
         let (place, victims) = index.displace(query).filter(|(place, _)| {
             self.preemptions.may_begin(place.host) && !draft.displaces_on(place.host)
         })?;

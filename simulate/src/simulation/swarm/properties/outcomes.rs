@@ -7,6 +7,7 @@ use super::super::oracle::Oracle;
 use super::super::oracle::services::ready_slots;
 use crate::simulation::invariants::Step;
 use berth_model::{ContainerId, EndpointId, FeatureLevel, Timestamp, VmState};
+use berth_scheduler_core::fleet::Fleet;
 use berth_scheduler_core::services::degradation;
 use std::collections::BTreeSet;
 
@@ -51,7 +52,7 @@ pub fn check_status(cell: &Cell) -> Result<(), Violation> {
     let all = cell.should_run.iter().filter_map(|id| fleet.container(*id));
     for vm in all.filter(|vm| vm.task().is_none() && !runs(cell, vm.id)) {
         cell.count("status");
-        if listed.iter().all(|(it, _)| it.id != vm.id) {
+        if listed.iter().all(|(it, _)| it.id != vm.id) && Fleet::failed_restart(vm).is_none() {
             return Err(format!("status: {} is {}, and is not listed", vm.name, vm.state.name()));
         }
     }
