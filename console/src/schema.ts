@@ -591,6 +591,11 @@ export interface components {
                 [key: string]: string;
             };
         };
+        LossOutcomeView: {
+            loss: string;
+            outcome: string;
+            reason?: string | null;
+        };
         LossView: {
             at_ms: number;
             fate: string;
@@ -798,6 +803,12 @@ export interface components {
             manner: components["schemas"]["Manner"];
             name: string;
             to: string;
+        };
+        ProtectionView: {
+            assessed_at_ms: number;
+            datastores: string[];
+            losses: components["schemas"]["LossOutcomeView"][];
+            volumes: components["schemas"]["VolumeProtectionView"][];
         };
         PublishedPortView: {
             host_address: string;
@@ -1121,6 +1132,10 @@ export interface components {
             percent: number;
             since: string;
             state: components["schemas"]["JobStateView"];
+        };
+        VolumeProtectionView: {
+            backed_up_at_ms?: number | null;
+            name: string;
         };
         VolumeSnapshotView: {
             name: string;
