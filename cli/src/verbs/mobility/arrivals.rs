@@ -18,7 +18,7 @@ const QUIET_POLLS: u32 = 10;
 const START_TIMEOUT_MIN: Duration = Duration::from_secs(30);
 
 /// Waits until each container VM has started, or cannot. With `spares_tasks`, tasks may stay down, because a drain
-/// stops only those that their service can spare.
+/// stops only the tasks that their service can spare.
 pub async fn confirm(
     client: &Client,
     place: &str,

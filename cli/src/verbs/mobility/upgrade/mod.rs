@@ -82,6 +82,7 @@ struct Upgrade<'a> {
 pub async fn run(arguments: Arguments) -> Result<()> {
     let upgrade = Upgrade { client: arguments.connection.client()?, arguments: &arguments };
     if arguments.dry_run {
+        upgrade.check_start().await?;
         return preview::show(&upgrade.client, &upgrade.operation(), arguments.connection.output)
             .await;
     }
@@ -108,7 +109,8 @@ pub async fn run(arguments: Arguments) -> Result<()> {
 }
 
 impl Upgrade<'_> {
-    async fn start(&self) -> Result<RollingView> {
+    /// Returns whether the upgrade replaces an earlier rolling maintenance.
+    async fn check_start(&self) -> Result<bool> {
         let Arguments { cluster, hosts, from, .. } = self.arguments;
         let all = self.hosts().await?;
         if let Some(silent) = all.iter().find(|host| hosts.is_empty() && host.state != "connected")
@@ -127,8 +129,15 @@ impl Upgrade<'_> {
                 "`{cluster}` has a rolling maintenance; continue it with --resume, or end it with \
                  `berth cluster rolling cancel {cluster}`"
             ),
-            Some(_) => drop(self.client.cancel_rolling_maintenance(cluster, OPTIONS).await?),
-            None => {}
+            Some(_) => Ok(true),
+            None => Ok(false),
+        }
+    }
+
+    async fn start(&self) -> Result<RollingView> {
+        let cluster = &self.arguments.cluster;
+        if self.check_start().await? {
+            self.client.cancel_rolling_maintenance(cluster, OPTIONS).await?;
         }
         preview::warn(&self.client, &self.operation()).await;
         let request = self.request();

@@ -184,7 +184,8 @@ impl World {
             self.ahead.admit(host, &request).is_ok()
                 && failover_capacity.admit(&self.ahead, host, &newcomer).is_ok()
         });
-        prop_assert_eq!(found.is_some(), any);
+        let has_last_resort = self.placement_index.decide_last_resort(query).is_some();
+        prop_assert_eq!(found.is_some() || has_last_resort, any);
         Ok(found)
     }
 

@@ -74,7 +74,7 @@ pub struct Request<'a> {
     /// The cluster of the failed host, if the VM is failing over.
     pub lost_in: Option<ClusterId>,
     pub is_admitted: bool,
-    /// Its part of the quota is still counted.
+    /// The endpoint's usage still includes the request.
     pub holds_quota: bool,
 }
 

@@ -7,7 +7,7 @@
 //! | prediction | `what_if`, `dry_runs`, `explanations` | a fork of the cell does what a query predicted |
 //! | protection | `what_if` | after a loss, exactly the VMs that were reported as protected work again |
 //! | admitted | `outcomes` | admitted work never stays down while a host that its own rules allow has room |
-//! | planned | `planned` | a planned operation leaves nothing down or less protected, unless its preview said so |
+//! | planned | `planned` | a planned operation leaves nothing down or less protected, unless its preview predicted it |
 //! | status | `outcomes` | the status lists everything that should run and does not |
 //! | reservation | `reservations` | a VM inherits its reservation, which decides only its first start |
 //! | violated rule | `moves` | a move that leaves all rules no worse is accepted, and violations are repaired |

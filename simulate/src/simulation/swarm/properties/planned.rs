@@ -1,4 +1,4 @@
-//! A planned operation leaves nothing down or less protected, unless its preview said so.
+//! A planned operation leaves nothing down or less protected, unless its preview predicted it.
 
 use super::super::Violation;
 use super::super::cell::Cell;
