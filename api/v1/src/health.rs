@@ -94,10 +94,18 @@ async fn ready(call: Call) -> Result<HttpResponse, Problem> {
     Ok(HttpResponse::Ok().json(ReadinessView { ready: true, leader: status.leader, lag }))
 }
 
+/// Limits the delay of a scrape during which this replica loses the leadership.
+const GROUP_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(1);
+
 async fn metrics(call: Call) -> Result<HttpResponse, Problem> {
     let fleet = call.api.scheduler.replica().settled.then(|| super::request::newest(&call.api));
     let api = call.api.clone();
-    let group = if fleet.is_some() { Schedulers::group(&api).await } else { None };
+    let group = match fleet {
+        Some(_) => {
+            tokio::time::timeout(GROUP_TIMEOUT, Schedulers::group(&api)).await.ok().flatten()
+        }
+        None => None,
+    };
     let export = move || {
         let process_metrics = berth_metrics::exposition::text(&api.registry)?;
         let gauges = |fleet| {

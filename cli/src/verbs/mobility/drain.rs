@@ -178,7 +178,8 @@ async fn await_reservations(client: &Client, views: &mut [HostDrainView]) -> Res
     let mut progress_at = clock::now();
     for view in views.iter_mut().filter(|it| it.left.is_empty() && !it.placements.is_empty()) {
         loop {
-            let next = client.host_drain(&view.host).await?;
+            let next =
+                retry_unavailable(None, async || client.host_drain(&view.host).await).await?;
             if next.placements.len() < view.placements.len() {
                 progress_at = clock::now();
             }
