@@ -76,7 +76,7 @@ pub(super) fn is_barrier(fleet: &Fleet, vm: &ContainerVm, decision: &Decision) -
                 })
         }
         Decision::Host { host, .. } | Decision::Bound { host, .. } => {
-            // Its first client protects a file server from preemption.
+            // A file server cannot be preempted once it has a client.
             fleet.file_servers_of(vm).any(|it| !fleet.is_needed(it))
                 || reservation.is_some_and(|it| {
                     let has_other_nodes =
