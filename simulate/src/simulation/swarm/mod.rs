@@ -12,7 +12,7 @@
 //! A run has several rounds. Each has random requests and faults, and then a calm phase in which
 //! the cell must settle. Hosts may stay dead or drained during the calm phase. The cell's
 //! predictions are then tested on forks of the cell. In most runs, a last round adds services.
-//! In half of the runs, each round begins with [`trouble`].
+//! In half of the runs, each round begins with an [`unhealthy_start`].
 //!
 //! Does not: simulate leases, networks or replication. A fence command confirms each dead host. The
 //! outage and group simulations test those parts.
@@ -31,7 +31,7 @@ mod services;
 #[cfg(test)]
 mod tests;
 mod topology;
-mod trouble;
+mod unhealthy_start;
 mod workload;
 
 pub use coverage::Coverage;
@@ -103,7 +103,7 @@ fn run_rounds(cell: &mut Cell, operator: &mut Operator, ticks: u64) -> Result<()
     operator.set_up(cell)?;
     for round in 0..=ROUNDS {
         if cell.starts_unhealthy {
-            trouble::begin(cell)?;
+            unhealthy_start::begin(cell)?;
         }
         cell.has_faults = true;
         for _ in 0..ticks {
@@ -133,7 +133,7 @@ fn run_services(cell: &mut Cell, operator: &mut Operator, ticks: u64) -> Result<
     (0..services::SERVICES).try_for_each(|_| services::act(cell))?;
     cell.settle()?;
     if cell.starts_unhealthy {
-        trouble::begin(cell)?;
+        unhealthy_start::begin(cell)?;
     }
     cell.has_faults = true;
     for _ in 0..ticks {

@@ -7,7 +7,7 @@ use berth_model::{Bytes, CommandBody, Demand, EndpointId, MilliCpus, PlacementSp
 use berth_scheduler_core::planner::placing::PlaceMode;
 use std::sync::Arc;
 
-/// Applies one kind of trouble. The operator leaves a dead or drained host alone for the rest of the round.
+/// Injects one kind of fault. The operator leaves a dead or drained host alone for the rest of the round.
 pub fn begin(cell: &mut Cell) -> Result<(), Violation> {
     let hosts = properties::failure_domain(cell);
     (cell.outages.lasting, cell.outages.failing) = Default::default();
