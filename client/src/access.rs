@@ -47,7 +47,9 @@ impl Client {
     /// Sends `token` with every request. Fails if any scheduler URL would expose the token over
     /// plain HTTP to another machine.
     pub fn with_token(mut self, token: &Credential) -> Result<Self, ClientError> {
-        if let Some(server) = self.servers.iter().find(|server| is_remote_plaintext(server)) {
+        if let Some(server) =
+            self.servers.iter().map(|it| &it.url).find(|server| is_remote_plaintext(server))
+        {
             return Err(ClientError::TokenInTheClear(server.clone()));
         }
         let text = format!("Bearer {}", token.reveal());

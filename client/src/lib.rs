@@ -37,6 +37,7 @@ mod protection;
 mod recovery;
 mod replicas;
 mod response;
+mod server;
 mod services;
 mod settings;
 mod tenants;
@@ -59,9 +60,10 @@ use berth_model::IdempotencyKey;
 use berth_wire::tls::Tls;
 use reqwest::header::{AUTHORIZATION, HeaderValue};
 use reqwest::{Method, RequestBuilder, Response};
-use response::{error_for_status, read};
+use response::read;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Timeout for connecting to a scheduler, after which the client tries the next scheduler.
@@ -79,8 +81,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Clone, Debug)]
 pub struct Client {
     http: reqwest::Client,
-    /// Base URLs of the schedulers, such as `http://address:port`, without a trailing slash.
-    servers: Vec<String>,
+    servers: Vec<Arc<server::Server>>,
     /// Value of the `Authorization` header, marked as sensitive.
     authorization: Option<HeaderValue>,
     /// Whether reads accept possibly stale state from the queried scheduler.
@@ -112,12 +113,11 @@ impl Client {
 
     /// Like [`Client::new`], but also supports TLS without a client certificate.
     pub fn with(servers: &[String], security: Security<'_>) -> Result<Self, ClientError> {
-        let servers: Vec<String> =
-            servers.iter().map(|server| server.trim_end_matches('/').to_owned()).collect();
+        let servers: Vec<_> = servers.iter().map(|url| server::Server::new(url)).collect();
         if servers.is_empty() {
             return Err(ClientError::NoServer);
         }
-        for server in &servers {
+        for server in servers.iter().map(|it| &it.url) {
             let secure = server.starts_with("https://");
             if !secure && !server.starts_with("http://") {
                 return Err(ClientError::Address(server.clone()));
@@ -151,7 +151,14 @@ impl Client {
         customize: impl Fn(RequestBuilder) -> RequestBuilder,
     ) -> Result<Response, ClientError> {
         let mut best_error = ClientError::NoServer;
-        for server in &self.servers {
+        let mut servers = self.servers.clone();
+        servers.sort_by_cached_key(|it| it.is_suspect());
+        for (position, server) in servers.iter().enumerate() {
+            let (url, others) = (&server.url, &servers[position + 1..]);
+            let may_repeat = matches!(kind, RequestKind::Read | RequestKind::Idempotent(_));
+            if !may_repeat && server.is_stuck(&self.http, others).await {
+                continue;
+            }
             let method = match &kind {
                 RequestKind::Read => Method::GET,
                 RequestKind::Idempotent(method) | RequestKind::Unrepeatable(method) => {
@@ -159,18 +166,19 @@ impl Client {
                 }
                 RequestKind::NonIdempotent => Method::POST,
             };
-            let mut request = self.http.request(method, format!("{server}{path}"));
+            let mut request = self.http.request(method, format!("{url}{path}"));
             if let Some(authorization) = &self.authorization {
                 request = request.header(AUTHORIZATION, authorization.clone());
             }
-            let result = send_request(server, customize(request));
-            let result = match kind {
-                RequestKind::Read => tokio::time::timeout(self.read_timeout, result)
-                    .await
-                    .unwrap_or_else(|_| Err(ClientError::Silent(server.clone()))),
-                RequestKind::Idempotent(_)
-                | RequestKind::NonIdempotent
-                | RequestKind::Unrepeatable(_) => result.await,
+            let result = tokio::select! {
+                biased;
+                result = server.send(customize(request)) => result,
+                () = tokio::time::sleep(self.read_timeout), if kind == RequestKind::Read => {
+                    Err(ClientError::Silent(url.clone()))
+                }
+                () = Box::pin(server.until_stuck(&self.http, others)), if may_repeat => {
+                    Err(ClientError::Silent(url.clone()))
+                }
             };
             match result {
                 Err(error) if error.is_server_unavailable() => {
@@ -273,12 +281,5 @@ impl Client {
 
     async fn delete(&self, path: &str, options: &WriteOptions) -> Result<(), ClientError> {
         self.write(Method::DELETE, path, options, None::<&()>).await
-    }
-}
-
-async fn send_request(server: &str, request: RequestBuilder) -> Result<Response, ClientError> {
-    match request.send().await {
-        Ok(response) => error_for_status(response).await,
-        Err(source) => Err(ClientError::from_request_error(server, source)),
     }
 }

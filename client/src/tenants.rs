@@ -70,7 +70,7 @@ impl Client {
 
     /// For each server, its URL and a client that uses only this server.
     pub fn each(&self) -> impl Iterator<Item = (&str, Client)> {
-        let only = |server: &String| Client { servers: vec![server.clone()], ..self.clone() };
-        self.servers.iter().map(move |server| (server.as_str(), only(server)))
+        let only = |server| Client { servers: vec![server], ..self.clone() };
+        self.servers.iter().map(move |server| (server.url.as_str(), only(server.clone())))
     }
 }

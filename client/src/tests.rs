@@ -128,6 +128,38 @@ async fn token_creation_is_not_retried_after_unknown_outcome() {
     assert_eq!(create(&unavailable).await, "name-taken");
 }
 
+#[tokio::test]
+async fn every_kind_of_request_passes_frozen_scheduler() {
+    let frozen = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", frozen.local_addr().unwrap());
+    let healthy = Server::with_problem(409, "name-taken").await;
+    let kinds = [
+        RequestKind::Read,
+        RequestKind::Idempotent(Method::PUT),
+        RequestKind::NonIdempotent,
+        RequestKind::Unrepeatable(Method::PUT),
+    ];
+    let all = kinds.map(async |kind| {
+        let client = client(&[&url, &healthy.url]);
+        for path in ["/first", "/second"] {
+            assert_eq!(code(client.send(kind.clone(), path, |it| it).await), "name-taken");
+        }
+    });
+    tokio::time::timeout(READ_TIMEOUT / 2, futures_util::future::join_all(all)).await.unwrap();
+
+    // Each client has sent a probe. Only the requests that can be repeated came before it.
+    let mut received = Vec::new();
+    let frozen = frozen.into_std().unwrap();
+    while let Ok((stream, _)) = frozen.accept() {
+        received.push(
+            std::io::BufRead::lines(std::io::BufReader::new(stream)).next().unwrap().unwrap(),
+        );
+    }
+    received.retain(|line| !line.contains("/healthz"));
+    received.sort();
+    assert_eq!(received, ["GET /first HTTP/1.1", "PUT /first HTTP/1.1"]);
+}
+
 const REVISION_EVENT: &str =
     "event: revision\nid: r7\ndata: {\"revision\": \"r7\", \"events\": []}\n\n";
 
