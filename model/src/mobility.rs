@@ -148,7 +148,7 @@ pub enum MigrationBlocker {
     SourceSilent,
     #[error("it is being restarted after a host failure; wait for the restart to finish")]
     Recovering,
-    #[error("it is pinned to its host; stop it, or recreate it without the host constraint")]
+    #[error("it is pinned to its host; run `berth unpin`, or stop it")]
     Pinned,
     #[error("it has the label berth.ha.move=never; migrate it by name, or stop it")]
     Never,

@@ -86,7 +86,7 @@ impl Host {
     }
 }
 
-fn send(pid: u32, signal: Signal) {
+pub fn send(pid: u32, signal: Signal) {
     let process = i32::try_from(pid).ok().and_then(Pid::from_raw).expect("a pid");
     match kill_process(process, signal) {
         Ok(()) | Err(Errno::SRCH) => {}

@@ -74,6 +74,16 @@ fn fleet_bench_recovers_from_a_lost_rack_a_drain_and_a_killed_leader() {
 }
 
 #[test]
+fn risks_bench_assesses_each_kind_of_cell() {
+    let bench = Command::new(from_environment("BERTH_BIN"))
+        .args(["bench", "risks", "--json", "--hosts=100", "--vms=200"])
+        .output()
+        .expect("BERTH_BIN names the berth binary");
+    assert!(bench.status.success(), "{bench:?}");
+    assert_eq!(Vec::from_iter(cases(bench.stdout)), ["default", "one-cluster", "tolerate-host"]);
+}
+
+#[test]
 fn storage_bench_leaves_no_container_or_volume() {
     let cell = Cell::up_with("bs", 25800, &["--hosts", "1", "--replicas", "1"]);
     let docker = cell.docker(1);

@@ -16,6 +16,7 @@ mod container_networks;
 mod crowds;
 mod databases;
 mod datastores;
+mod degraded_cell;
 mod durability;
 mod full_disk;
 mod generated_clients;

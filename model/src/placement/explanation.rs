@@ -268,6 +268,12 @@ impl Explanation {
             self.hosts.push((host, refusal));
         }
     }
+
+    /// Returns the refusal of the first host that passes the most filters. Hosts of other clusters come last.
+    fn main_refusal(&self) -> Option<&PlacementRefusal> {
+        let all = self.hosts.iter().rev().map(|(_, refusal)| refusal);
+        all.max_by_key(|it| (**it != PlacementRefusal::OtherCluster, it.filter()))
+    }
 }
 
 impl fmt::Display for Explanation {
@@ -281,8 +287,8 @@ impl fmt::Display for Explanation {
         }
         if let Some(relaxation) = &self.relaxation {
             write!(f, "; it would fit with {relaxation}")?;
-        } else if let Some((_, refusal)) = self.hosts.first() {
-            write!(f, "; first reason: {refusal}")?;
+        } else if let Some(refusal) = self.main_refusal() {
+            write!(f, "; main reason: {refusal}")?;
         }
         Ok(())
     }
@@ -383,5 +389,20 @@ mod tests {
         };
         let expected = "the endpoint's quota is 2 GiB of memory: 1 GiB in use, 1.5 GiB requested";
         assert_eq!(refusal.to_string(), expected);
+    }
+
+    #[test]
+    fn summary_gives_refusal_of_host_that_passes_most_filters() {
+        let mut why = Explanation::default();
+        let short = PlacementRefusal::MemoryShort { needed: Bytes::gib(2), free: Bytes::gib(1) };
+        for refusal in [
+            PlacementRefusal::OtherCluster,
+            PlacementRefusal::Maintenance,
+            PlacementRefusal::OtherHost,
+            short,
+        ] {
+            why.refuse(HostId::from_bytes([1; 16]), refusal.clone());
+            assert!(why.to_string().ends_with(&format!("main reason: {refusal}")), "{why}");
+        }
     }
 }

@@ -95,7 +95,7 @@ pub struct HostDrainView {
     pub left: Vec<LeavingView>,
     /// Names of container VMs that were stopped for the shutdown and restart on this host.
     pub frozen: Vec<String>,
-    /// Ids of client reservations on the host. The drain waits until they are released or moved.
+    /// Ids of client reservations on the host. The drain moves each as soon as another host has room.
     pub placements: Vec<String>,
 }
 

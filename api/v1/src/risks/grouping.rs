@@ -166,6 +166,16 @@ impl Risks {
         risk
     }
 
+    /// Checks the reserve again in each cluster whose policy has changed since `assessed`.
+    pub fn follow_policies(&mut self, assessed: &Fleet, fleet: &Fleet) {
+        for cluster in fleet.clusters() {
+            if assessed.cluster(cluster.id).is_none_or(|old| old.policy != cluster.policy) {
+                self.0.remove(&format!("reserve-used/{}", cluster.name));
+                self.add_cluster(fleet, cluster);
+            }
+        }
+    }
+
     fn add_cluster(&mut self, fleet: &Fleet, cluster: &Cluster) {
         if cluster.drain.is_none() && failover_capacity::check(fleet, cluster).is_err() {
             let summary = format!(
@@ -269,7 +279,12 @@ impl Risks {
         let mut all: Vec<_> =
             self.0.iter().map(view).filter(|it| tenant.is_none() || it.count > 0).collect();
         all.sort_by_key(|it| {
-            (it.accepted, it.loss.as_deref() != Some("host"), std::cmp::Reverse(it.count))
+            (
+                it.accepted,
+                it.loss.as_deref() != Some("host"),
+                it.cause != "quorum",
+                std::cmp::Reverse(it.count),
+            )
         });
         all
     }

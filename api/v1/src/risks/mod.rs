@@ -135,6 +135,7 @@ async fn current(call: &Call, fleet: Arc<Fleet>) -> Result<RisksView, Problem> {
     in_background(move || {
         let mut risks = assessment.risks.clone();
         if tenant.is_none() {
+            risks.follow_policies(&assessment.fleet, &fleet);
             risks.add_cell(&fleet, &Schedulers { group, reports: api.scheduler.reports(&fleet) });
         }
         let items = risks.views(&fleet, tenant);

@@ -35,15 +35,18 @@ struct Status {
 
 pub async fn run(Arguments { connection }: Arguments) -> Result<()> {
     let client = connection.client()?.reading_stale();
-    let overview = client.overview().await?;
+    let endpoint = client.caller().await?.endpoint;
     let risks = client.risks().await.ok().map(|view| view.items);
     if connection.output != Format::Table {
-        return output::structured(connection.output, &Status { overview, risks });
+        return output::structured(
+            connection.output,
+            &Status { overview: client.overview().await?, risks },
+        );
     }
-    let (first, replicas) = match client.caller().await?.endpoint {
-        Some(endpoint) => (("Endpoint", endpoint), None),
-        None => (("Cell", overview.cell.clone()), Some(client.replicas().await?)),
-    };
+    let replicas = if endpoint.is_none() { Some(client.replicas().await?) } else { None };
+    // The health is read last, so that it includes every failure that the other lines show.
+    let overview = client.overview().await?;
+    let first = endpoint.map_or_else(|| ("Cell", overview.cell.clone()), |name| ("Endpoint", name));
     output::text(&render(first, replicas.as_ref(), &overview, risks.as_deref()))
 }
 
@@ -108,8 +111,9 @@ fn render(
     // Risks get the rows that problems leave, after a blank line and a header.
     let rows = open.iter().take(ROWS_MAX.saturating_sub(view.attention.len() + 2));
     let rows: Vec<_> = rows.map(|it| vec![it.id.clone(), super::risks::summary(it, 1)]).collect();
-    if !rows.is_empty() {
+    if let shown @ 1.. = rows.len() {
         text += &format!("\n{}", output::render_table(&["risk", "effect"], rows));
+        text += &more(open.len() as u64, shown, "`berth get risks`");
     }
     text
 }

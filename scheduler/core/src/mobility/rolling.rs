@@ -160,6 +160,9 @@ impl Trials {
         }
         if steps.is_empty() {
             self.next_at = later(now, RETRY_MS);
+        } else {
+            // The host's turn may make room for others.
+            self.blocked.clear();
         }
         let reasons: Option<Vec<_>> =
             pending.iter().map(|it| Some((it, self.blocked.get(&it.id)?))).collect();

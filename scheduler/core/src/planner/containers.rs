@@ -2,7 +2,8 @@
 //!
 //! Guarantees: each plan is exact, because its decisions are made on the fleet as it will be after
 //! earlier decisions and open plans are applied. The order is by priority, then round robin between
-//! endpoints, then by age. Container VMs that must share a host are decided together. A container
+//! endpoints, then by age. The container VMs of lost hosts count as one endpoint.
+//! Container VMs that must share a host are decided together. A container
 //! VM that uses file servers gets a host only after they do. Refused container VMs are retried only
 //! after a relevant change, one per class at a time. A refusal is proposed only if it differs from
 //! the recorded refusal. All state here can be lost: a new planner reaches the same decisions.
@@ -21,7 +22,7 @@ use super::{Plan, Share};
 use crate::fleet::Fleet;
 use crate::placement::{PlacementIndex, Ticket};
 use berth_model::command::Decision;
-use berth_model::{ContainerId, ContainerVm, Explanation, Rejection};
+use berth_model::{ContainerId, ContainerVm, EndpointId, Explanation, Rejection};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -323,7 +324,13 @@ impl Planner {
 
     pub(super) fn push(&mut self, vm: &ContainerVm, waiting: QueuedVm) -> Option<QueuedVm> {
         let priority = vm.spec.demand.priority;
-        self.queue.push(priority, vm.endpoint(), order_of(vm), waiting)
+        // With turns between endpoints, the retries of other container VMs would decide which one gets the last room.
+        let has_lost_host =
+            self.index.as_ref().map(PlacementIndex::fleet).is_some_and(|fleet| {
+                fleet.is_recovering(vm.id) || fleet.shut_down_on(vm).is_some()
+            });
+        let lane = if has_lost_host { EndpointId::SYSTEM } else { vm.endpoint() };
+        self.queue.push(priority, lane, order_of(vm), waiting)
     }
 
     fn unpark(&mut self, id: ContainerId) {

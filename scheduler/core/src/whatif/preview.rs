@@ -7,7 +7,8 @@ use crate::fleet::Fleet;
 use crate::mobility::{EvacuationStep, Mover, StoredObject, plan_evacuation};
 use berth_model::rolling::{HostStep, RollingState, RollingStep};
 use berth_model::{
-    ClusterId, CommandBody, DatastoreId, EndpointId, Host, HostFacts, HostId, Rejection, Victim,
+    ClusterId, CommandBody, DatastoreId, EndpointId, Explanation, Filter, Host, HostFacts, HostId,
+    PlacementRefusal, Rejection, Victim,
 };
 use berth_wire::planted::{self, Bug};
 use std::collections::BTreeSet;
@@ -30,7 +31,7 @@ pub struct Preview {
     pub stages: Vec<Stage>,
     /// The container VMs and volumes that leave shared storage, each with its new datastore.
     pub unshared: Vec<(StoredObject, DatastoreId)>,
-    /// The reasons why the operation does not finish, other than those in `moves`.
+    /// The reasons why the operation may not finish as `moves` predicts.
     pub obstacles: Vec<String>,
 }
 
@@ -53,10 +54,15 @@ pub fn preview(
         PlannedOperation::Empty(command, hosts) => {
             after.apply(EndpointId::SYSTEM, command)?;
             after.drain(&hosts);
+            // File servers that have lost their clients stop later.
+            after.run_until(|_| false);
+            preview.empty(fleet, &mut after, &hosts);
             let clusters: BTreeSet<_> =
                 hosts.iter().filter_map(|id| Some(fleet.host(*id)?.cluster)).collect();
-            clusters.into_iter().for_each(|cluster| preview.evacuate(&mut after, cluster));
-            preview.empty(fleet, &mut after, &hosts);
+            preview
+                .obstacles
+                .extend(clusters.into_iter().flat_map(|it| stranded(&after.fleet, it)));
+            preview.obstacles.extend(rivals(&after.fleet, &preview.moves));
         }
         PlannedOperation::Roll(cluster, step) => {
             after.command(CommandBody::RollMaintenance { cluster, step: RollingStep::Cancel });
@@ -99,28 +105,11 @@ impl Preview {
         }));
     }
 
-    /// Moves the stopped container VMs and the volumes of a cluster, if it is drained.
-    fn evacuate(&mut self, after: &mut Simulation<'_>, cluster: ClusterId) {
-        for _ in 0..STEPS_MAX {
-            let (mut held, mut is_busy) = (BTreeSet::new(), false);
-            for (object, step) in plan_evacuation(&after.fleet, cluster, after.fleet.time()) {
-                if let EvacuationStep::Start(command) = step {
-                    is_busy |= after.apply(EndpointId::SYSTEM, *command).is_ok();
-                } else if let EvacuationStep::Held(why) = step {
-                    held.insert(format!("{} stays: {why}", name(&after.fleet, object)));
-                }
-            }
-            if !is_busy || (after.is_cancelled)() {
-                return self.obstacles.extend(held);
-            }
-            after.finish_moves();
-        }
-    }
-
     /// Returns the state in each turn. The hosts of a turn return to service together.
     fn roll(&mut self, after: &mut Simulation<'_>, cluster: ClusterId) -> Vec<Arc<Fleet>> {
         let (mut mover, mut states, mut idle) = (Mover::default(), Vec::new(), 0);
         let is_cancelled = after.is_cancelled;
+        self.settle(after);
         for _ in (0..STEPS_MAX).take_while(|_| !is_cancelled()) {
             let steps = mover.plan_rolling(&after.fleet, after.fleet.time());
             after.commands(steps.into_iter().filter(|it| matches!(it, CommandBody::RollMaintenance { cluster: own, .. } if *own == cluster)));
@@ -150,11 +139,16 @@ impl Preview {
             after.commands(
                 hosts.iter().filter_map(|id| turn.host(*id)).flat_map(|host| work_on(&turn, host)),
             );
-            let drained = Arc::clone(&after.fleet);
-            after.run_until(|_| false);
-            self.empty(&drained, after, &[]);
+            self.settle(after);
         }
         states
+    }
+
+    /// Lets the waiting container VMs and the drains of other hosts use the free room.
+    fn settle(&mut self, after: &mut Simulation<'_>) {
+        let before = Arc::clone(&after.fleet);
+        after.run_until(|_| false);
+        self.empty(&before, after, &[]);
     }
 
     fn balance(&mut self, after: &mut Simulation<'_>, commands: Vec<CommandBody>) {
@@ -170,6 +164,34 @@ impl Preview {
             Some(Move { subject: MoveSubject::ContainerVm(id), from, to, blocker: None })
         }));
     }
+}
+
+/// Describes the stopped container VMs and the volumes that cannot leave a drained cluster.
+fn stranded(after: &Fleet, cluster: ClusterId) -> BTreeSet<String> {
+    let describe = |(object, step)| {
+        let EvacuationStep::Held(why) = step else { return None };
+        Some(format!("{} stays: {why}", name(after, object)))
+    };
+    plan_evacuation(after, cluster, after.time()).into_iter().filter_map(describe).collect()
+}
+
+/// In a shutdown, each container VM takes a host as soon as it has stopped. If the room is too small for all, that
+/// order decides, and no simulation knows it.
+fn rivals(after: &Fleet, moves: &[Move]) -> Option<String> {
+    let vms = moves.iter().filter(|it| after.is_handing_over(it.from)).filter_map(|it| {
+        match it.subject {
+            MoveSubject::ContainerVm(id) => Some((after.container(id)?, &it.to)),
+            MoveSubject::Reservation(_) => None,
+        }
+    });
+    let may_win = |why: &Explanation| {
+        why.refused.contains_key(&Filter::Capacity)
+            || why.hosts.iter().any(|(_, it)| matches!(it, PlacementRefusal::RuleBroken { .. }))
+    };
+    let is_short = vms.clone().any(|(_, to)| to.as_ref().is_err_and(|why| may_win(why)));
+    let names: Vec<_> = vms.filter(|(_, to)| to.is_ok()).map(|(vm, _)| vm.name.as_str()).collect();
+    (is_short && !names.is_empty()).then(|| format!(
+"containers get room in the order in which they stop, so these may be down instead: {}; `berth host drain` moves them by priority", names.join(", ")))
 }
 
 /// Returns the commands with which a tool reboots a host in its turn.

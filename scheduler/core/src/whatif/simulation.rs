@@ -4,7 +4,7 @@
 //! Does not: start migrations other than for drains, or model failed starts.
 
 use crate::fleet::{FileServerStep, Fleet};
-use crate::mobility::Mover;
+use crate::mobility::{EvacuationStep, Mover, plan_evacuation};
 use crate::placement::PlacementIndex;
 use crate::planner::{PlanOutcome, Planner};
 use berth_model::change::Answer;
@@ -13,7 +13,7 @@ use berth_model::command::{Decision, Planned, Principal};
 use berth_model::disk_copy::DiskCopyReport;
 use berth_model::migration::MigrationCost;
 use berth_model::mobility::Manner;
-use berth_model::volume::{JobReport, JobState};
+use berth_model::volume::{JobReport, JobState, VolumeWork};
 use berth_model::{
     Change, Command, CommandBody, ContainerId, ContainerVm, EndpointId, Exit, Fact, Health, HostId,
     HostState, RequestId, Timestamp, Victim, VmState,
@@ -97,25 +97,50 @@ impl<'a> Simulation<'a> {
         self.changed.extend(self.fleet.containers_changed(&before).map(|(id, _)| id));
     }
 
-    /// Lets the nodes finish the open migrations and volume jobs, and delete the disks that these leave.
+    /// Lets the nodes finish the open migrations and moves of volumes, and delete the disks that these leave.
     pub fn finish_moves(&mut self) {
         self.changed.extend(self.fleet.migrations().map(|it| it.container));
-        while self.report() {}
-        // A volume's move is followed by its clean-up.
-        for _ in 0..2 {
-            let fleet = Arc::clone(&self.fleet);
-            self.commands(fleet.busy_volumes().filter_map(|volume| {
-                let report = Box::new(JobReport {
-                    state: JobState::Done { note: String::new() },
-                    snapshots: None,
-                });
-                Some(CommandBody::TellVolumeJob {
-                    id: volume.id,
-                    since: volume.job.as_ref()?.since,
-                    report,
-                })
-            }));
+        while self.report() | self.finish_copies(&Arc::clone(&self.fleet)) {}
+    }
+
+    /// Ends the offline copies and the moves of volumes that were open in `earlier`. Returns whether any ended.
+    fn finish_copies(&mut self, earlier: &Fleet) -> bool {
+        let copies = earlier.offline_copies().map(|it| {
+            let (container, number, sent) = (it.container, it.number, berth_model::Bytes::ZERO);
+            CommandBody::ReportDiskCopy(DiskCopyReport::Copied { container, number, sent })
+        });
+        let moving = earlier.busy_volumes().filter(|it| {
+            matches!(it.work(), Some(VolumeWork::Move { .. } | VolumeWork::Clear { .. }))
+        });
+        let moves = moving.filter_map(|volume| {
+            let state = JobState::Done { note: String::new() };
+            let report = Box::new(JobReport { state, snapshots: None });
+            Some(CommandBody::TellVolumeJob {
+                id: volume.id,
+                since: volume.job.as_ref()?.since,
+                report,
+            })
+        });
+        self.try_all(copies.chain(moves))
+    }
+
+    /// Returns whether any command has had an effect.
+    fn try_all(&mut self, all: impl IntoIterator<Item = CommandBody>) -> bool {
+        let answers = all.into_iter().map(|it| self.apply(EndpointId::SYSTEM, it));
+        answers.filter(|it| !matches!(it, Ok(Change::Nothing) | Err(_))).count() > 0
+    }
+
+    /// Starts the next moves of the stopped container VMs and the volumes of drained clusters.
+    fn evacuate(&mut self, now: Timestamp) -> bool {
+        let (fleet, mut is_busy) = (Arc::clone(&self.fleet), false);
+        for cluster in fleet.clusters() {
+            for (_, step) in plan_evacuation(&self.fleet, cluster.id, now) {
+                if let EvacuationStep::Start(command) = step {
+                    is_busy |= self.try_all([*command]);
+                }
+            }
         }
+        is_busy
     }
 
     /// Runs the planner once. Returns whether it had any work.
@@ -153,6 +178,7 @@ impl<'a> Simulation<'a> {
             let is_busy = (step == 0 || self.fence())
                 | self.report()
                 | self.reconcile_file_servers(false)
+                | self.finish_copies(&Arc::clone(&self.fleet))
                 | self.plan();
             if !(is_busy || self.await_restart() || self.reconcile_file_servers(true)) {
                 return;
@@ -172,7 +198,12 @@ impl<'a> Simulation<'a> {
                 return;
             }
             now.0 += STEP_MS;
-            let mut is_busy = self.report() | self.reconcile_file_servers(has_paused) | self.plan();
+            // Every move takes one step, and holds its place in the cluster's limits for that long.
+            let (mut is_busy, earlier) = (self.report(), Arc::clone(&self.fleet));
+            is_busy |= self.reconcile_file_servers(has_paused)
+                | self.evacuate(now)
+                | self.finish_copies(&earlier)
+                | self.plan();
             for proposal in mover.plan_drains(&self.fleet, now) {
                 self.changed.extend(proposal.moves.iter().map(|one| one.container));
                 is_busy |= self.apply(EndpointId::SYSTEM, proposal.command()).is_ok();
@@ -245,22 +276,17 @@ impl<'a> Simulation<'a> {
                 reports.entry(host.id).or_default().push(fact);
             }
         }
-        let copies: Vec<_> =
-            self.fleet.offline_copies().map(|it| (it.container, it.number, it.from)).collect();
-        let has_any = !reports.is_empty() || !copies.is_empty();
-        for (container, number, source) in copies {
-            let sent = berth_model::Bytes::ZERO;
-            self.command(CommandBody::ReportDiskCopy(DiskCopyReport::Copied {
-                container,
-                number,
-                sent,
-            }));
-            reports.entry(source).or_default().push(Fact::Discarded { container });
+        let (has_any, before) = (!reports.is_empty(), Arc::clone(&self.fleet));
+        for (host, container, _) in before.leftovers() {
+            let runs_on = || Some(before.container(container)?.state.charged()?.0);
+            if before.host(host).is_some_and(|it| it.is_connected()) && runs_on() != Some(host) {
+                reports.entry(host).or_default().push(Fact::Discarded { container });
+            }
         }
         self.commands(
             reports.into_iter().map(|(host, facts)| CommandBody::Observe { host, facts }),
         );
-        has_any
+        has_any || self.fleet.has_other_leftovers(&before)
     }
 
     fn next_fact(&self, vm: &ContainerVm) -> Option<Fact> {

@@ -1,10 +1,13 @@
 //! Tests of what-if queries on small cells.
 
+use super::protection::{Outcome, Wait, assess};
 use super::{Capacity, Move, MoveSubject, WhatIfQuery, WhatIfResult, answer};
 use crate::fleet::testing::*;
 use berth_model::availability::{FENCES_LABEL, FENCES_WEAK};
 use berth_model::cluster::{Admission, ClusterPolicy};
 use berth_model::command::{CommandBody, Planned, Reserve, ReserveItem};
+use berth_model::protection::ProtectionCommand;
+use berth_model::self_check::SchedulerReport;
 use berth_model::{
     Bytes, Demand, FeatureLevel, Filter, HostId, MilliCpus, NumaNodes, Permille, Placement,
     PlacementSpec, ReservationId,
@@ -148,4 +151,23 @@ fn reservation_on_lost_host_may_use_failover_capacity() {
     cell.apply(CommandBody::SetPolicy { cluster: CLUSTER, policy }).unwrap();
     let lost = moves(&cell, &WhatIfQuery::LoseHosts { hosts: vec![host_id(1)] });
     assert_eq!(targets(&lost), [Some(host_id(2))]);
+}
+
+#[test]
+fn vm_without_shared_lease_waits_unless_the_schedulers_have_a_fence_command() {
+    let mut cell = Cell::guarded(2);
+    cell.raise_level(FeatureLevel::NEWEST);
+    cell.run_labelled(1, 1, 101, "berth.ha.delta=expendable");
+    let outcome = |cell: &Cell| {
+        assess(&Arc::new(cell.fleet.clone()), |_| true, &|| false).vms[&vm_id(1)][0].1
+    };
+    assert_eq!(outcome(&cell), Outcome::Waits(Wait::Proof));
+    let fenced_hosts = [cell.fleet.host(host_id(1)).unwrap().facts.name.clone()].into();
+    let report = SchedulerReport { fenced_hosts, ..SchedulerReport::default() };
+    cell.apply_as_system(CommandBody::Protection(Box::new(ProtectionCommand::ReportScheduler {
+        replica: 1,
+        report,
+    })))
+    .unwrap();
+    assert_eq!(outcome(&cell), Outcome::Restarts);
 }

@@ -156,6 +156,23 @@ fn start_has_no_effect_if_file_servers_exceed_quota() {
 }
 
 #[test]
+fn stopped_file_server_keeps_its_quota_while_a_client_is_frozen() {
+    let mut cell = cell();
+    cell.raise_level(FeatureLevel::NEWEST);
+    cell.create_spec(1, 100, mounting(&[(1, true)]));
+    let epoch = cell.run(1, 2);
+    run_server(&mut cell);
+    cell.apply(CommandBody::ShutDownHost { host: host_id(2), reboot: true, policy: None }).unwrap();
+    cell.exited(1, 2, epoch, 0);
+    cell.apply(RECONCILE).unwrap();
+    end_server(&mut cell);
+    let step = |cell: &Cell| cell.fleet.file_server_step(volume_id(1), Timestamp(cell.time));
+    assert_eq!(step(&cell), None);
+    cell.apply(CommandBody::StopContainer { id: vm_id(1), order: None }).unwrap();
+    assert_eq!(step(&cell), Some(super::super::FileServerStep::Remove));
+}
+
+#[test]
 fn volume_cannot_become_shared_while_in_use() {
     let mut cell = cell();
     for n in [1, 2] {

@@ -34,7 +34,12 @@ impl Fleet {
             | VmState::Running { .. } => {
                 (!is_needed && !server.is_in_use(now)).then_some(FileServerStep::Stop)
             }
-            VmState::Created | VmState::Exited { .. } if !is_needed => Some(FileServerStep::Remove),
+            // The server keeps its place in the quota for the clients that return after a shutdown.
+            VmState::Created | VmState::Exited { .. } if !is_needed => {
+                let is_awaited =
+                    self.volume_users(volume).any(|vm| vm.id != server.id && self.is_frozen(vm.id));
+                (!is_awaited).then_some(FileServerStep::Remove)
+            }
             // Start the stopped file server, unless its restart policy or a failover is about to
             // start it.
             VmState::Created | VmState::Exited { .. } => (!server.is_restarting()

@@ -32,7 +32,7 @@ fn volumes_on_different_hosts_are_refused_with_explanation() {
     scenario.cell.apply(new_container(1, mounting(&[(1, true), (2, true)]))).unwrap();
     let refused = scenario.step();
     let expected =
-        "vm-1: 0 of 3 hosts fit: 3 refused by datastores; first reason: the host cannot reach ";
+        "vm-1: 0 of 3 hosts fit: 3 refused by datastores; main reason: the host cannot reach ";
     assert!(refused.starts_with(expected), "{refused}");
 }
 

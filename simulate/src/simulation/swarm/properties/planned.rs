@@ -18,6 +18,11 @@ pub fn operate(cell: &mut Cell) -> Result<(), Violation> {
     cell.note(|| format!("planned: {operation:?}"));
     let said = preview(&before, operation.clone(), &|| false)
         .map_err(|why| format!("planned: the preview fails: {why}"))?;
+    for one in &said.moves {
+        cell.note(|| {
+            format!("preview: {:?} to {:?}", one.subject, one.to.as_ref().ok().map(|it| it.host))
+        });
+    }
     let running: Vec<ContainerId> =
         cell.should_run.iter().copied().filter(|id| runs(cell, *id)).collect();
     let is_exact = perform(cell, operation)?;

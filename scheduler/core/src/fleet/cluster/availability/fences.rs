@@ -269,9 +269,7 @@ impl Fleet {
         true
     }
 
-    pub(in crate::fleet) fn leftovers(
-        &self,
-    ) -> impl Iterator<Item = (HostId, ContainerId, DatastoreId)> {
+    pub(crate) fn leftovers(&self) -> impl Iterator<Item = (HostId, ContainerId, DatastoreId)> {
         self.availability.stored.leftovers.iter().map(|((host, id), on)| (*host, *id, *on))
     }
 

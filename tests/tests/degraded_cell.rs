@@ -1,0 +1,92 @@
+//! The command line on a cell that is full or has broken machines. The hypervisor is simulated.
+
+use berth_tests::cell::Cell;
+use berth_tests::claims::{Claims, claim};
+use berth_tests::docker::Outcome;
+use berth_tests::hosts::send;
+use berth_tests::{command_line, wait};
+use rustix::process::Signal;
+use std::time::Duration;
+
+#[test]
+fn cli_works_and_reports_problems_on_degraded_cell() {
+    let _claims = Claims::begin();
+    let options =
+        "--hypervisor simulated --isolation processes --spares 0 --hosts 2 --host-memory-mib 1024";
+    let cell = Cell::up_with("dg", 28800, &Vec::from_iter(options.split(' ')));
+    cell.docker(1).load(&["busybox"]);
+    check_shutdown_without_room(&cell);
+    check_frozen_scheduler(&cell);
+    check_broken_hosts(&cell);
+}
+
+fn check_shutdown_without_room(cell: &Cell) {
+    // With overcommit, each host has room for five.
+    for (host, names) in [("h2", &["a", "b", "c", "d"][..]), ("h1", &["older", "newer"])] {
+        for name in names {
+            berth(cell, &format!("run -d --name {name} -m 512m --host {host} busybox forever"));
+            berth(cell, &format!("unpin {name}"));
+        }
+    }
+    claim("a shutdown names each container that may go down, and fails if one does");
+    let outcome = run(cell, "host shutdown h1");
+    assert_eq!(outcome.code, Some(1), "{outcome:?}");
+    for text in
+        ["newer will be down", "may be down instead: older", "1 of its container VMs did not start"]
+    {
+        assert!(outcome.stderr.contains(text), "{text}: {outcome:?}");
+    }
+}
+
+fn check_frozen_scheduler(cell: &Cell) {
+    claim("reads and writes pass a frozen scheduler, and the status names it");
+    let frozen = cell.leader() % 3 + 1;
+    let (pid, api) = (
+        cell.pids("scheduler", Some(frozen))[0],
+        format!("--api {},{}", cell.api(frozen), cell.api(frozen % 3 + 1)),
+    );
+    send(pid, Signal::STOP);
+    berth(cell, &format!("host undrain h1 {api}"));
+    await_status(cell, &api, &[&format!("scheduler {frozen} is unreachable")]);
+    send(pid, Signal::CONT);
+}
+
+fn check_broken_hosts(cell: &Cell) {
+    claim("every scheduler lists a rejected host and a frozen keeper");
+    let (config, keeper) =
+        (cell.state.path().join("config/node-h2.toml"), cell.pids("keeper", Some(1))[0]);
+    let text = std::fs::read_to_string(&config).expect("the node's configuration");
+    std::fs::write(&config, text.replace("\"h2\"", "\"h1\"")).expect("a writable file");
+    send(cell.pids("node", Some(2))[0], Signal::KILL);
+    send(keeper, Signal::STOP);
+    for replica in 1..=3 {
+        await_status(
+            cell,
+            &format!("--api {}", cell.api(replica)),
+            &["the host name `h1` is in use", "its keeper is down", "(incident "],
+        );
+    }
+    send(keeper, Signal::CONT);
+
+    claim("the dry run of an upgrade is refused like the upgrade");
+    let refused = run(cell, "cluster upgrade-hosts default --dry-run");
+    assert!(refused.code == Some(1) && refused.stderr.contains("h2"), "{refused:?}");
+}
+
+fn await_status(cell: &Cell, api: &str, problems: &[&str]) {
+    wait::until(Duration::from_secs(90), "the status lists the problems", || {
+        let outcome = run(cell, &format!("status -o json {api}"));
+        let status: serde_json::Value =
+            serde_json::from_str(&outcome.stdout).map_err(|_| outcome.stderr)?;
+        let listed = status["attention"].to_string();
+        if problems.iter().all(|it| listed.contains(it)) { Ok(()) } else { Err(listed) }
+    });
+}
+
+fn berth(cell: &Cell, line: &str) {
+    run(cell, line).expect_success(line);
+}
+
+fn run(cell: &Cell, line: &str) -> Outcome {
+    command_line::run(cell, 1, &Vec::from_iter(line.split(' ')))
+}
