@@ -173,7 +173,7 @@ pub enum MigrationBlocker {
          the rule"
     )]
     LeavesBehind { rule: String },
-    #[error("no other host can run it ({0}); free some capacity, or stop it")]
+    #[error("no other host can run it ({0}); free some capacity, relax its rules, or stop it")]
     Nowhere(Explanation),
     #[error(
         "{what} is at its limit of {most} concurrent migrations; wait for them to finish, or raise \

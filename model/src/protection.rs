@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 /// The order of the variants is the stored format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ProtectionCommand {
-    /// Moves a reservation off a drained host.
+    /// Moves a reservation off a drained or dead host, or off a drained datastore.
     MoveReservation {
         id: ReservationId,
         to: Placement,

@@ -33,6 +33,7 @@ use berth_model::service::SERVICES_LABEL;
 use berth_model::shared_volume::SHARED_VOLUMES_LABEL;
 use berth_model::volume::{BACKUPS_LABEL, KNOWN, VOLUMES_LABEL};
 use berth_model::{Bytes, MilliCpus, Resources};
+use berth_node_base::clock::SIMULATED_BOOT_FILE;
 use berth_node_base::topology::Topology;
 use berth_node_datastore::{DatastoreCheck, Registrar, locks};
 use berth_node_hypervisor::GuestCpu;
@@ -177,7 +178,9 @@ impl FactsCollector {
             vm_overhead: overhead(self.static_facts.accelerator),
             datastores: survey.facts,
             stream_address: self.static_facts.stream_address.clone(),
-            boot_id: read("/proc/sys/kernel/random/boot_id")?,
+            boot_id: read("/proc/sys/kernel/random/boot_id")?
+                + &std::fs::read_to_string(settings.run_directory.join(SIMULATED_BOOT_FILE))
+                    .unwrap_or_default(),
             kernel: read("/proc/sys/kernel/osrelease")?,
             hypervisor: self.static_facts.hypervisor.clone(),
             build: berth_node_base::BUILD.to_owned(),

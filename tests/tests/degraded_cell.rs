@@ -15,9 +15,44 @@ fn cli_works_and_reports_problems_on_degraded_cell() {
         "--hypervisor simulated --isolation processes --spares 0 --hosts 2 --host-memory-mib 1024";
     let cell = Cell::up_with("dg", 28800, &Vec::from_iter(options.split(' ')));
     cell.docker(1).load(&["busybox"]);
+    check_previews(&cell);
+    check_quick_reboot(&cell);
     check_shutdown_without_room(&cell);
     check_frozen_scheduler(&cell);
     check_broken_hosts(&cell);
+}
+
+fn check_previews(cell: &Cell) {
+    claim("maintenance and disk moves warn before they lower protection");
+    berth(cell, "run -d --name web -m 64m --host h1 busybox forever");
+    berth(cell, "unpin web");
+    assert!(berth(cell, "maintenance h2 --dry-run").contains("cannot fail over"));
+    berth(cell, "stop web");
+    for line in ["migrate web --datastore h1-local", "datastore drain shared --to h1-local"] {
+        let text = berth(cell, &format!("{line} --dry-run"));
+        assert!(
+            text.contains("delta-disk") && text.contains("only one host reaches (default/web)"),
+            "{text}"
+        );
+    }
+
+    claim("a blocked datastore drain is predicted, and shows in the status");
+    let blocked = run(cell, "datastore drain shared");
+    assert!(blocked.code == Some(1) && blocked.stderr.contains("web stays: "), "{blocked:?}");
+    assert!(berth(cell, "status").contains("still holds disks"));
+    berth(cell, "datastore maintenance shared --off");
+}
+
+fn check_quick_reboot(cell: &Cell) {
+    claim("a reboot ends even if the leader has not missed the host");
+    berth(cell, "host reboot h1");
+    for verb in ["kill", "revive"] {
+        berth(cell, &format!("host {verb} h1 --state {}", cell.state.path().display()));
+    }
+    wait::until(Duration::from_secs(60), "h1 is back in service", || {
+        let host = command_line::json(cell, 1, &["get", "host", "h1"]);
+        if host["condition"] == "connected" { Ok(()) } else { Err(host.to_string()) }
+    });
 }
 
 fn check_shutdown_without_room(cell: &Cell) {
@@ -83,8 +118,8 @@ fn await_status(cell: &Cell, api: &str, problems: &[&str]) {
     });
 }
 
-fn berth(cell: &Cell, line: &str) {
-    run(cell, line).expect_success(line);
+fn berth(cell: &Cell, line: &str) -> String {
+    run(cell, line).expect_success(line)
 }
 
 fn run(cell: &Cell, line: &str) -> Outcome {

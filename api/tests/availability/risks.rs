@@ -168,7 +168,7 @@ fn rolling_maintenance_and_balancing_have_a_preview() {
             (&json!("no-other-host/main/host"), &json!([]))
         );
         let view = admin.v1("POST /previews", json!({"kind": "balance"})).await.expect(200);
-        assert_eq!(view, json!({"moves": [], "risks": [], "obstacles": []}));
+        assert_eq!(view, json!({"moves": [], "risks": [], "obstacles": [], "disks": []}));
         run(&cell, "db", json!({"demand": {"host": host}})).await;
         let view = admin.v1("POST /previews", roll).await.expect(200);
         assert!(view["obstacles"][0].as_str().unwrap().contains("would stop"), "{view}");

@@ -45,6 +45,9 @@ pub async fn kill(arguments: &PowerArguments) -> Result<()> {
             process.pid
         );
     }
+    let boot = host.run.join(berth_node_base::clock::SIMULATED_BOOT_FILE);
+    std::fs::write(&boot, format!("+{}", berth_node_base::clock::now().0))
+        .with_context(|| format!("cannot write {}", boot.display()))?;
     guests::power_off(&CellFile { hosts: vec![host], ..cell }).await.map(drop)
 }
 

@@ -1,13 +1,13 @@
 //! `berth datastore drain`: moves the contents off a datastore and reports everything that remains.
 
 use super::connection::Connection;
-use super::mobility::await_end;
+use super::mobility::{await_end, preview};
 use super::output::{self, Format};
 use super::rejection::with_host_reasons;
 use super::volume::jobs;
 use anyhow::{Context, Result, bail};
 use berth_cli_base::progress;
-use berth_client::view::{DrainRequest, DrainView, DrainedVolumeView};
+use berth_client::view::{DrainRequest, DrainView, DrainedVolumeView, PreviewRequest};
 use berth_client::{Client, WriteOptions};
 
 /// Stop new placements on a datastore, and move its contents elsewhere.
@@ -23,13 +23,23 @@ pub struct Arguments {
     /// free space that has the same class and is reachable from all the disk's hosts].
     #[arg(long, value_name = "DATASTORE")]
     to: Option<String>,
+    /// Show the moves and the risks that they add, and change nothing.
+    #[arg(long)]
+    dry_run: bool,
     #[command(flatten)]
     connection: Connection,
 }
 
 pub async fn run(arguments: Arguments) -> Result<()> {
-    let Arguments { datastore, to, connection } = arguments;
+    let Arguments { datastore, to, dry_run, connection } = arguments;
     let (client, format) = (connection.client()?, connection.output);
+    let options = DrainRequest { to: to.clone() };
+    let operation = PreviewRequest::DatastoreDrain { datastore: datastore.clone(), options };
+    super::warnings::of_drained_datastore(&client, &datastore).await;
+    if dry_run {
+        return preview::show(&client, &operation, format).await;
+    }
+    preview::warn(&client, &operation).await;
     let remaining = tokio::select! {
         remaining = drain(&client, &datastore, to, format) => remaining?,
         interrupted = tokio::signal::ctrl_c() => {
@@ -40,7 +50,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
             );
         }
     };
-    super::warnings::of_drained_datastore(&client, &datastore).await;
+
     let is_empty = remaining == DrainView::default();
     match format {
         Format::Json | Format::Yaml => output::structured(format, &remaining)?,
@@ -155,7 +165,14 @@ fn rows(remaining: &DrainView) -> Vec<Vec<String>> {
             &id.to_owned(),
             "delete it with `berth replaced-disk delete`, or let it expire",
         ),
-        None => row("files", path, "the files belong to no known volume"),
+        None => match path.strip_prefix("placement/") {
+            Some(id) => row(
+                "placement",
+                &id.to_owned(),
+                "release it, or choose a target that its host reaches",
+            ),
+            None => row("files", path, "the files belong to no known volume"),
+        },
     });
     volumes.chain(vms).chain(readers).chain(images).chain(unknown).collect()
 }

@@ -36,6 +36,12 @@ pub async fn of_settings(client: &Client, settings: &serde_json::Value) {
     for rule in kinds.iter().filter_map(|it| serde_json::from_str(it).ok()) {
         of_rule(client, &rule).await;
     }
+    let disarmed = list("clusters").filter(|it| it["availability"]["armed"] == false);
+    print(
+        disarmed
+            .filter_map(|it| it["name"].as_str())
+            .map(|name| format!("`armed: false` turns failover off in cluster {name}")),
+    );
     let armed = list("clusters").filter(|it| it["availability"]["armed"] == true);
     for name in armed.filter_map(|it| it["name"].as_str()) {
         if client.availability(name).await.is_ok_and(|it| !it.policy.armed) {

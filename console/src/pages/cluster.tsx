@@ -10,6 +10,7 @@ import { Badge, Card, Link, Loaded, Notice, Page, Table } from "../ui/basics";
 import { Incidents, Migrations } from "../ui/lists";
 import { Paged, useNameFilter } from "../ui/paged";
 import { ClusterMap } from "./map";
+import { NewRisks } from "./protection";
 import { RollingMaintenance } from "./rolling";
 
 /** The cost of computing advice grows with the cluster, so it is polled rarely, and only on request for large clusters. */
@@ -74,6 +75,7 @@ function Advice({ cluster, isCheap }: { cluster: string; isCheap: boolean }): JS
   const apply = (
     <Action verb="Balance" of={cluster} hidden={!operates || moves.length === 0} run={run}>
       <p>The scheduler computes its advice again and starts those migrations.</p>
+      <NewRisks of={{ kind: "balance", cluster }} />
     </Action>
   );
   const percent = (it: Api["ImbalanceView"]) => `CPU ${(it.cpu_millionths / 1e4).toFixed(1)}%, memory ${(it.memory_millionths / 1e4).toFixed(1)}%`;

@@ -10,6 +10,7 @@ import { Action, type Progress } from "../ui/action";
 import { Badge, Card, Facts, Link, Loaded, Meter, Notice, Page, Table, Time, tone } from "../ui/basics";
 import { Events } from "../ui/events";
 import { ContainerVms, Datastores } from "../ui/lists";
+import { NewRisks } from "./protection";
 
 export function Host({ name }: { name: string }): JSX.Element {
   const host = useData<Api["HostView"]>(v1`/hosts/${name}`);
@@ -111,6 +112,7 @@ function Actions({ host }: { host: Api["HostView"] }): JSX.Element | null {
       <Action verb="Drain" of={host.name} danger hidden={host.maintenance && host.placed === 0} run={(progress) => drain(host.name, progress)}>
         <p>Its container VMs migrate to other hosts, and nothing new is placed on it until you undrain it.</p>
         <DrainPreview host={host.name} />
+        <NewRisks of={{ kind: "drain", hosts: [host.name] }} />
       </Action>
     </>
   );

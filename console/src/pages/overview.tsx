@@ -85,10 +85,10 @@ function Capacity({ clusters }: { clusters: Api["ClusterSummaryView"][] }): JSX.
           Placements: (it) => count(it.placed),
           "CPU, with overcommit": (it) => <Meter used={it.allocated.cpu_millis / 1000} limit={it.allocatable.cpu_millis / 1000} unit={count} />,
           Memory: (it) => <Meter used={it.allocated.memory_bytes} limit={it.allocatable.memory_bytes} unit={bytes} />,
-          "Failover headroom": ({ headroom }) => {
+          "Free if a host fails": ({ headroom }) => {
             if (!headroom) return <span class="muted">no other host</span>;
             const { cpu_millis, memory_bytes } = headroom;
-            return cpu_millis < 0 || memory_bytes < 0 ? <span class="badge warn">none</span> : `${cpus(cpu_millis)}, ${bytes(memory_bytes)}`;
+            return cpu_millis < 0 || memory_bytes < 0 ? "none" : `${cpus(cpu_millis)}, ${bytes(memory_bytes)}`;
           },
         }}
       />

@@ -122,8 +122,8 @@ pub use policy::{
 };
 pub use problem::ProblemView;
 pub use protection::{
-    LossOutcomeView, PreviewRequest, PreviewView, ProtectionView, RiskAcceptance, RiskView,
-    RisksView, VolumeProtectionView,
+    DiskMoveView, LossOutcomeView, PreviewRequest, PreviewView, ProtectionView, RiskAcceptance,
+    RiskView, RisksView, VolumeProtectionView,
 };
 pub use recovery::{
     HoldRelease, HoldView, HoldsView, ReplacedDiskSelection, ReplacedDiskView, ReplacedDisksView,

@@ -101,6 +101,21 @@ pub enum PreviewRequest {
         #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
         cluster: Option<String>,
     },
+    /// The hosts enter maintenance, and keep their container VMs.
+    Maintenance {
+        #[schemars(schema_with = "bounds::host_selectors")]
+        hosts: Vec<String>,
+    },
+    DatastoreDrain {
+        #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
+        datastore: String,
+        options: super::DrainRequest,
+    },
+    Migration {
+        #[schemars(length(min = 1, max = 1024))]
+        container: String,
+        options: super::MigrationOptions,
+    },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -109,7 +124,20 @@ pub struct PreviewView {
     pub moves: Vec<MoveView>,
     /// The risks that the operation would add, each with only the workloads that are newly at risk.
     pub risks: Vec<RiskView>,
-    /// The reasons why the operation would not finish, other than those in `moves`.
+    /// The reasons why the operation may not finish as `moves` predicts.
     #[serde(default)]
     pub obstacles: Vec<String>,
+    #[serde(default)]
+    pub disks: Vec<DiskMoveView>,
+}
+
+/// A disk that would move from one datastore to another.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct DiskMoveView {
+    /// `delta-disk` or `volume`.
+    pub kind: String,
+    /// The container VM or volume, as `endpoint/name`.
+    pub name: String,
+    pub from: String,
+    pub to: String,
 }

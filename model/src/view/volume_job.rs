@@ -164,6 +164,7 @@ pub struct DrainView {
     pub images: Vec<String>,
     /// Folders of volumes that are unknown to the cell. `POST /v1/volumes` can adopt those volumes.
     /// Also the replaced disks, as `replaced/ID`, or `replaced/` if no host can list them.
+    /// Also the reservations, as `placement/ID`.
     pub unknown: Vec<String>,
 }
 

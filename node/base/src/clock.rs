@@ -29,3 +29,7 @@ pub type Millis = u64;
 pub fn boot_id() -> io::Result<String> {
     Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
 }
+
+/// A file in a node's run directory whose content extends the reported boot id. The hosts of a local cell share
+/// one kernel, so `berth host kill` writes it.
+pub const SIMULATED_BOOT_FILE: &str = "simulated-boot";

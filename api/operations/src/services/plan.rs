@@ -15,6 +15,7 @@ use berth_model::image::registry::Credentials;
 use berth_model::rejection::NameKind;
 use berth_model::service::{Service, ServiceSpec, Template};
 use berth_model::{ImageId, Rejection, ServiceId};
+use berth_scheduler_core::whatif::check_growth;
 use serde_json::Value;
 use std::sync::Arc;
 
@@ -66,6 +67,11 @@ pub(super) async fn plan(
     let (task, _) = tasks::plan(context, &view, &template, names).await?;
     draft.warnings.extend(task.warnings);
     draft.spec.template = Arc::new(template);
+    if let Some(service) = current {
+        check_growth(&view.fleet, service, &draft.spec, &task.new.spec).map_err(|old| OperationError::conflict(format!(
+"the update would stop task {}, and admission control would refuse its larger replacement; \
+             add capacity, or use the update order start-first, which waits for it", old.name)))?;
+    }
     Ok(planned(id, draft, false))
 }
 

@@ -186,8 +186,7 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
 async fn migrate(call: Call) -> Result<HttpResponse, Problem> {
     const STEP: &str = "migrate";
     let write = WriteRequest::read(&call);
-    let MigrationOptions { to, to_cluster, cold, datastore, allow_cold, .. } =
-        call.body_or_default()?;
+    let options = call.body_or_default()?;
     let fleet = reading(&call).await?.fleet;
     let vm = lookup::container_vm(&call.caller, &fleet, call.path("container"))?;
     let id = vm.id;
@@ -197,9 +196,20 @@ async fn migrate(call: Call) -> Result<HttpResponse, Problem> {
         // a new host.
         return respond(&call, fleet.index(), latest_of(&fleet, id).as_slice()).await;
     }
-    let host = to.map(|name| lookup::host(&fleet, &name)).transpose()?;
-    let cluster = to_cluster.map(|name| lookup::cluster(&fleet, &name)).transpose()?;
-    let to = datastore.map(|name| lookup::datastore(&fleet, &name)).transpose()?;
+    let migrate = command(&fleet, id, options)?;
+    let accepted = write.submit(&call.api, EndpointId::SYSTEM, STEP, migrate).await?;
+    respond(&call, accepted.revision.index, &started_numbers(&accepted)).await
+}
+
+pub(crate) fn command(
+    fleet: &Fleet,
+    id: ContainerId,
+    options: MigrationOptions,
+) -> Result<CommandBody, Problem> {
+    let MigrationOptions { to, to_cluster, cold, datastore, allow_cold, .. } = options;
+    let host = to.map(|name| lookup::host(fleet, &name)).transpose()?;
+    let cluster = to_cluster.map(|name| lookup::cluster(fleet, &name)).transpose()?;
+    let to = datastore.map(|name| lookup::datastore(fleet, &name)).transpose()?;
     let disks = to.map(|to| DiskMove { container: id, to: to.id, with_volumes: true });
     if let Some((host, cluster)) = host.zip(cluster).filter(|(host, it)| host.cluster != it.id) {
         let detail = format!("to: host {} is not in cluster {}", host.facts.name, cluster.name);
@@ -207,21 +217,19 @@ async fn migrate(call: Call) -> Result<HttpResponse, Problem> {
     }
     let (host, cluster) = (host.map(|it| it.id), cluster.map(|it| it.id));
     let choose = |cold| match (host, cluster, disks) {
-        (_, _, Some(disks)) => mobility::moves_to_datastore(&fleet, disks, (host, cluster), cold),
-        (None, Some(cluster), None) => mobility::moves_to_cluster(&fleet, id, cluster, cold),
-        (host, _, None) => mobility::moves_for(&fleet, id, host, cold),
+        (_, _, Some(disks)) => mobility::moves_to_datastore(fleet, disks, (host, cluster), cold),
+        (None, Some(cluster), None) => mobility::moves_to_cluster(fleet, id, cluster, cold),
+        (host, _, None) => mobility::moves_for(fleet, id, host, cold),
     };
     let moves = match choose(cold) {
         Err(Rejection::Immovable { why, .. }) if allow_cold && !why.is_transient() => choose(true)?,
         chosen => chosen?,
     };
     let reason = MigrationReason::new(Cause::Operator, "an operator asked for it");
-    let migrate = match disks {
+    Ok(match disks {
         Some(disks) => CommandBody::MigrateDisks { moves, reason, disks },
         None => CommandBody::Migrate { moves, reason },
-    };
-    let accepted = write.submit(&call.api, EndpointId::SYSTEM, STEP, migrate).await?;
-    respond(&call, accepted.revision.index, &started_numbers(&accepted)).await
+    })
 }
 
 async fn cancel(call: Call) -> Result<HttpResponse, Problem> {

@@ -40,6 +40,7 @@ pub fn of_cell(fleet: &Fleet, schedulers: &Schedulers) -> (Vec<AttentionView>, u
         hosts(fleet),
         awaited_hosts(fleet),
         datastores.collect(),
+        progress::closed_datastores(fleet),
         unscanned_datastores(fleet),
         holds(fleet, EndpointId::SYSTEM),
         orphans(fleet),
@@ -54,7 +55,10 @@ pub fn of_cell(fleet: &Fleet, schedulers: &Schedulers) -> (Vec<AttentionView>, u
 }
 
 pub fn of_tenant(fleet: &Fleet, tenant: EndpointId) -> (Vec<AttentionView>, u64) {
+    let summary = "nothing can start or fail over until the restored cell has heard from its hosts";
+    let roll_call = fleet.roll_call().map(|_| item(true, "cell", &show::cell_name(fleet), summary));
     limited([
+        roll_call.into_iter().collect(),
         holds(fleet, tenant),
         missing_disks(fleet, tenant),
         progress::services(fleet, tenant),

@@ -4,7 +4,10 @@ use super::attention::item;
 use crate::show;
 use berth_api_operations::clock;
 use berth_model::view::{AttentionView, RollingState};
-use berth_model::{Cluster, EndpointId, Host, Record, Rejection, Reservation, service::Service};
+use berth_model::volume::StorePlace;
+use berth_model::{
+    Bytes, Cluster, Datastore, EndpointId, Host, Record, Rejection, Reservation, service::Service,
+};
 use berth_scheduler::Fleet;
 use berth_scheduler_core::mobility::{EvacuationStep, Leaving, drain_status, plan_evacuation};
 use berth_scheduler_core::services::{Degradation, degradation};
@@ -84,6 +87,26 @@ fn blocked_evacuation(fleet: &Fleet, cluster: &Cluster) -> Option<AttentionView>
         let (EvacuationStep::Held(why) | EvacuationStep::Failed(why)) = step else { return None };
         Some(item(false, "cluster", &cluster.name, format!("its drain is blocked: {why}")))
     })
+}
+
+/// Lists the datastores in maintenance that are still needed. The cell does not store whether a drain was requested.
+pub fn closed_datastores(fleet: &Fleet) -> Vec<AttentionView> {
+    let report = |it: &Datastore| {
+        let mut stores = fleet.endpoints().flat_map(|endpoint| fleet.volume_stores(endpoint.id));
+        let named = stores.find(|(_, store)| matches!(store.place, StorePlace::Datastore { datastore, .. } if datastore == it.id));
+        let summary = match named {
+            _ if it.charged > Bytes::ZERO => format!(
+                "in maintenance, and still holds disks; see `berth datastore drain {} --dry-run`",
+                it.name
+            ),
+            Some((label, _)) => format!(
+                "in maintenance, so volume store {label} can create no volumes; run `berth volume-store set`"
+            ),
+            None => return None,
+        };
+        Some(item(false, "datastore", &it.name, summary))
+    };
+    fleet.datastores().filter(|it| it.maintenance).filter_map(report).collect()
 }
 
 pub fn reservations(fleet: &Fleet, owner: EndpointId) -> Vec<AttentionView> {

@@ -33,12 +33,7 @@ pub struct Assessor {
 
 impl Assessor {
     pub async fn current(self: &Arc<Self>, fleet: &Arc<Fleet>) -> Result<Arc<Assessment>, Problem> {
-        if fleet.roll_call().is_some() {
-            return Err(Problem::new(
-                ProblemKind::Conflict,
-                "the risks are unknown until all hosts have answered the roll call",
-            ));
-        }
+        check_known(fleet)?;
         let refresh = async {
             self.refresh(fleet, Arc::clone(&self.running).lock_owned().await);
             drop(self.running.lock().await);
@@ -97,6 +92,16 @@ impl Assessor {
             tracing::warn!(%error, "cannot assess the risks");
         }
     }
+}
+
+pub fn check_known(fleet: &Fleet) -> Result<(), Problem> {
+    if fleet.roll_call().is_some() {
+        return Err(Problem::new(
+            ProblemKind::Conflict,
+            "the risks are unknown until all hosts have answered the roll call",
+        ));
+    }
+    Ok(())
 }
 
 fn is_small(fleet: &Fleet) -> bool {

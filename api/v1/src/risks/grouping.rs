@@ -7,7 +7,7 @@ use berth_metrics::fleet::Gauges;
 use berth_model::view::RiskView;
 use berth_model::{Cluster, EndpointId, Record, Scope, Volume, VolumeState, service::Service};
 use berth_scheduler::Fleet;
-use berth_scheduler_core::mobility::StoredObject;
+
 use berth_scheduler_core::placement::failover_capacity;
 use berth_scheduler_core::whatif::protection::{Cause, Loss, Outcome, Outcomes, Protection, Wait};
 use berth_scheduler_core::whatif::{Preview, Stage};
@@ -68,8 +68,8 @@ impl Risks {
         }
         risks.0.retain(|id, _| !known.0.contains_key(id));
         preview.stages.iter().for_each(|it| risks.add_workloads(&it.fleet, &it.lowered, false));
-        for (object, to) in &preview.unshared {
-            let datastore = show::datastore_name(old, *to);
+        for disk in preview.disks.iter().filter(|it| it.leaves_shared_storage) {
+            let datastore = show::datastore_name(old, disk.to);
             let summary =
                 format!("shared disks are on datastore {datastore}, which only one host reaches");
             risks
@@ -77,23 +77,17 @@ impl Risks {
                     "unshared-disk",
                     &[&datastore],
                     &summary,
-                    "give the target cluster a shared datastore first",
+                    "choose a target that has room on a shared datastore",
                 )
                 .affected
-                .extend(match *object {
-                    StoredObject::ContainerVm(id) => {
-                        old.container(id).map(|it| (it.endpoint(), it.name.clone()))
-                    }
-                    StoredObject::Volume(id) => {
-                        old.volume(id).map(|it| (it.endpoint(), it.name.clone()))
-                    }
-                    StoredObject::Image(..) => None,
-                });
+                .extend(
+                    texts::disk(old, disk.object).map(|(_, owner, name)| (owner, name.to_owned())),
+                );
         }
         risks
     }
 
-    /// Lists each workload under the smallest loss that harms it.
+    /// Lists each workload under the smallest loss that stops it, and under the smallest that takes its files.
     fn add_workloads(&mut self, fleet: &Fleet, protection: &Protection, omits_hopeless: bool) {
         for (vm, outcomes) in
             protection.vms.iter().filter_map(|(id, it)| Some((fleet.container(*id)?, it)))
@@ -102,15 +96,14 @@ impl Risks {
                 continue;
             };
             let cluster = show::cluster_name(fleet, host.cluster);
-            let found = relevant(outcomes, omits_hopeless).find_map(|(loss, outcome)| {
-                let finding = texts::finding(fleet, &cluster, &loss.scope, outcome);
-                Some((
-                    loss,
-                    outcome,
-                    finding.or_else(|| texts::empty_disk(fleet, vm, loss, outcome))?,
-                ))
+            let losses = || relevant(outcomes, omits_hopeless);
+            let outage = losses().find_map(|(loss, it)| {
+                Some((loss, it, texts::finding(fleet, &cluster, &loss.scope, it)?))
             });
-            if let Some((loss, outcome, finding)) = found {
+            let empty_disk = losses().find_map(|(loss, it)| {
+                Some((loss, Outcome::Restarts, texts::empty_disk(fleet, vm, loss, it)?))
+            });
+            for (loss, outcome, finding) in outage.into_iter().chain(empty_disk) {
                 let effect = match outcome {
                     Outcome::Serves | Outcome::Restarts => "lose their files",
                     Outcome::Waits(_) => "wait for an operator",
@@ -121,7 +114,7 @@ impl Risks {
                     texts::noun(&loss.scope),
                     finding.reason
                 );
-                self.add_loss(finding, cluster, &loss.scope, &summary)
+                self.add_loss(finding, cluster.clone(), &loss.scope, &summary)
                     .affected
                     .insert((vm.endpoint(), vm.name.clone()));
             }
@@ -270,7 +263,7 @@ impl Risks {
                 cause: risk.cause.to_owned(),
                 loss: risk.loss.clone(),
                 summary: risk.summary.clone(),
-                remedy: risk.remedy.clone(),
+                remedy: risk.remedy.replace(texts::OWN_ID, id),
                 count: own().count() as u64,
                 affected: names.take(AFFECTED_MAX).collect(),
                 accepted: fleet.is_risk_accepted(id),

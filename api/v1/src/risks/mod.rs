@@ -103,7 +103,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "previewOperation",
         needs: RequiredAccess::Cell(Access::Viewer),
         tag: "capacity",
-        summary: "Simulate a drain, shutdown, rolling maintenance or balancing plan, and list the risks that it would add.",
+        summary: "Simulate a drain, shutdown, maintenance, migration or balancing plan, and list the risks that it would add.",
         parameters: &[],
         body: Some(Body {
             schema: schema_of::<PreviewRequest>,

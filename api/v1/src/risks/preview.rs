@@ -4,29 +4,40 @@ use super::grouping::Risks;
 use crate::call::Call;
 use crate::errors::Problem;
 use crate::request::reading;
+use crate::volumes::drain::rehearsal::Rehearsal;
 use crate::what_if::move_view;
-use crate::{host_selector, in_background, lookup};
+use crate::{host_selector, in_background, lookup, show};
 use actix_web::HttpResponse;
 use berth_model::CommandBody;
-use berth_model::view::{PreviewRequest, PreviewView, ShutdownRequest};
+use berth_model::view::{DiskMoveView, PreviewRequest, PreviewView, ShutdownRequest};
 use berth_scheduler::Fleet;
-use berth_scheduler_core::whatif::{self, PlannedOperation, Preview};
+use berth_scheduler_core::whatif::{self, MovedDisk, PlannedOperation, Preview};
 
 use std::sync::Arc;
 
 pub async fn preview_operation(call: Call) -> Result<HttpResponse, Problem> {
     let (request, fleet) = (call.body()?, reading(&call).await?.fleet);
 
+    super::assessor::check_known(&fleet)?;
     call.unless_client_leaves(async {
         let (permit, waiting) = (call.api.query_permit().await?, Arc::new(()));
-        let (client, operation) =
-            (Arc::downgrade(&waiting), operation(&call, &fleet, request).await?);
+        let client = Arc::downgrade(&waiting);
+        let is_cancelled = move || client.strong_count() == 0;
+        let (operation, obstacles) = if let PreviewRequest::DatastoreDrain { datastore, options } =
+            request
+        {
+            let (fleet, is_cancelled) = (Arc::clone(&fleet), is_cancelled.clone());
+            let drain =
+                in_background(move || Rehearsal::of(&fleet, &datastore, options, &is_cancelled))
+                    .await??;
+            (PlannedOperation::Steps(drain.commands), drain.obstacles)
+        } else {
+            (operation(&call, &fleet, request).await?, Vec::new())
+        };
         let view = in_background(move || {
             let _permit = permit;
-            whatif::preview(&fleet, operation, &|| client.strong_count() == 0)
-                .map(|it| view(&fleet, it))
+            whatif::preview(&fleet, operation, &is_cancelled).map(|it| view(&fleet, it, obstacles))
         });
-
         Ok(HttpResponse::Ok().json(view.await??))
     })
     .await
@@ -68,7 +79,7 @@ async fn operation(
                 crate::migrations::rolling::start_step(fleet, cluster, &options)?,
             )
         }
-        PreviewRequest::Balance { cluster } => PlannedOperation::Balance(match cluster {
+        PreviewRequest::Balance { cluster } => PlannedOperation::Steps(match cluster {
             Some(name) => {
                 let advice = call.api.scheduler.advice(lookup::cluster(fleet, &name)?.id).await?;
                 advice.iter().flat_map(|it| &it.proposals).map(|it| it.command()).collect()
@@ -78,14 +89,35 @@ async fn operation(
                 plan.into_iter().map(|it| it.command).collect()
             }
         }),
-        _ => return Err(Problem::bad("this operation has no preview")),
+        PreviewRequest::Maintenance { hosts } => {
+            let (hosts, labels) = (host_selector::select(fleet, &hosts)?, Default::default());
+            PlannedOperation::Steps(vec![CommandBody::ChangeHosts {
+                hosts,
+                maintenance: Some(true),
+                labels,
+            }])
+        }
+        PreviewRequest::Migration { container, options } => {
+            let id = lookup::container_vm(&call.caller, fleet, &container)?.id;
+            PlannedOperation::Steps(vec![crate::migrations::command(fleet, id, options)?])
+        }
+        PreviewRequest::DatastoreDrain { .. } | _ => {
+            return Err(Problem::bad("this operation has no preview"));
+        }
     })
 }
 
-fn view(fleet: &Fleet, preview: Preview) -> PreviewView {
+fn view(fleet: &Fleet, preview: Preview, obstacles: Vec<String>) -> PreviewView {
+    let disk = |it: &MovedDisk| {
+        let (kind, owner, name) = super::texts::disk(fleet, it.object)?;
+        let [from, to] = [it.from, it.to].map(|id| show::datastore_name(fleet, id));
+        let name = format!("{}/{name}", show::endpoint_name(fleet, owner));
+        Some(DiskMoveView { kind: kind.to_owned(), name, from, to })
+    };
     PreviewView {
+        disks: preview.disks.iter().filter_map(disk).collect(),
         moves: preview.moves.iter().map(|one| move_view(fleet, one)).collect(),
         risks: Risks::added(fleet, &preview).views(fleet, None),
-        obstacles: preview.obstacles,
+        obstacles: [preview.obstacles, obstacles].concat(),
     }
 }

@@ -1,9 +1,13 @@
 //! The names, reasons and remedies of the outcomes of a loss.
 
 use crate::show;
-use berth_model::{Admission, ContainerVm, Scope};
+use berth_model::{Admission, ContainerVm, EndpointId, Scope};
 use berth_scheduler::Fleet;
+use berth_scheduler_core::mobility::StoredObject;
 use berth_scheduler_core::whatif::protection::{Cause, Loss, Outcome, Wait};
+
+/// In a remedy, the ID of its risk replaces this text.
+pub const OWN_ID: &str = "{id}";
 
 pub struct Finding {
     pub cause: &'static str,
@@ -39,6 +43,19 @@ pub fn outcome_name(outcome: Outcome) -> &'static str {
     }
 }
 
+/// Returns the kind, the owner and the name of an object's disk.
+pub fn disk(fleet: &Fleet, object: StoredObject) -> Option<(&'static str, EndpointId, &str)> {
+    match object {
+        StoredObject::ContainerVm(id) => {
+            fleet.container(id).map(|it| ("delta-disk", it.endpoint(), it.name.as_str()))
+        }
+        StoredObject::Volume(id) => {
+            fleet.volume(id).map(|it| ("volume", it.endpoint(), it.name.as_str()))
+        }
+        StoredObject::Image(..) => None,
+    }
+}
+
 fn plain(cause: &'static str, reason: &str, remedy: &str) -> Finding {
     Finding { cause, object: None, reason: reason.to_owned(), remedy: remedy.to_owned() }
 }
@@ -51,7 +68,7 @@ pub fn empty_disk(
     outcome: Outcome,
 ) -> Option<Finding> {
     let datastore = fleet.datastore(vm.datastore?)?;
-    let is_lost = outcome == Outcome::Restarts
+    let is_lost = matches!(outcome, Outcome::Restarts | Outcome::Waits(_))
         && vm.task().is_none()
         && !vm.is_system_vm()
         && fleet
@@ -83,7 +100,9 @@ pub fn finding(fleet: &Fleet, cluster: &str, scope: &Scope, outcome: Outcome) ->
         (Outcome::Waits(Wait::Brake), _) => plain(
             "brake",
             "the brake would suspend failover",
-            &format!("recover any lost hosts, or plan on `berth ha release-brake {cluster}`"),
+            &format!(
+                "recover any lost hosts, or plan on `berth ha release-brake {cluster}` and run `berth risk accept {OWN_ID}`"
+            ),
         ),
         (Outcome::Waits(Wait::Proof), _) => plain(
             "no-proof",
@@ -106,8 +125,8 @@ fn of_cause(fleet: &Fleet, cluster: &str, scope: &Scope, cause: Cause) -> Findin
         }
         Cause::NoOtherHost => plain(
             "no-other-host",
-            "no other usable host is in service",
-            "add a host with `berth join`, or return one with `berth host undrain HOST`",
+            "no other host that its pins and disks allow is in service",
+            "recover a lost host, return one with `berth host undrain HOST`, or add one with `berth join`",
         ),
         Cause::Disk(id) => {
             let name = fleet.datastore(id).map_or_else(|| id.to_string(), |it| it.name.clone());
@@ -158,13 +177,15 @@ fn of_cause(fleet: &Fleet, cluster: &str, scope: &Scope, cause: Cause) -> Findin
                 }
                 Scope::Cluster | Scope::Datastore => String::new(),
             };
-            let remedy = format!("add a host with `berth join`, or stop containers{reserve}");
+            let remedy = format!(
+                "return a host to service, add one with `berth join`, or stop containers{reserve}"
+            );
             plain("capacity", "the other hosts lack the failover capacity", &remedy)
         }
         Cause::NoSuitableHost => plain(
             "no-suitable-host",
             "no other host meets the demands",
-            "see `berth what-if lose HOST` for the refusals",
+            "add a suitable host with `berth join`; `berth what-if lose HOST` has the refusals",
         ),
     }
 }

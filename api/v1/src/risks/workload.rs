@@ -42,8 +42,10 @@ fn view(
         loss: texts::loss_name(&loss.scope),
         outcome: texts::outcome_name(*outcome).to_owned(),
         reason: texts::finding(&assessment.fleet, "", &loss.scope, *outcome)
-            .or_else(|| texts::empty_disk(fleet, vms.first()?, loss, *outcome))
-            .map(|it| it.reason),
+            .into_iter()
+            .chain(vms.first().and_then(|vm| texts::empty_disk(fleet, vm, loss, *outcome)))
+            .map(|it| it.reason)
+            .reduce(|all, next| format!("{all}; {next}")),
     });
     let datastores_of = |vm: &&ContainerVm| -> BTreeSet<_> {
         let image = fleet.image(vm.endpoint(), vm.spec.image).filter(|it| it.datastores.len() == 1);

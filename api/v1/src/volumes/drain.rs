@@ -6,6 +6,7 @@
 
 mod deltas;
 mod images;
+pub(crate) mod rehearsal;
 
 use super::adoption::find;
 use super::jobs::movable;
@@ -18,11 +19,12 @@ use crate::{Api, lookup, show};
 use actix_web::HttpResponse;
 use berth_api_operations::access::RequiredAccess;
 use berth_model::command::CommandBody;
+use berth_model::protection::ProtectionCommand;
 use berth_model::view::{DrainRequest, DrainView, DrainedVolumeView, bounds};
 use berth_model::volume::StorePlace;
 use berth_model::{
-    Access, Bytes, Datastore, DatastoreId, EndpointId, JobState, VmState, Volume, VolumeId,
-    VolumePlace, VolumeState, VolumeWork,
+    Access, Bytes, Datastore, DatastoreId, EndpointId, JobState, Reservation, VmState, Volume,
+    VolumeId, VolumePlace, VolumeState, VolumeWork,
 };
 use berth_scheduler::Fleet;
 use std::collections::{BTreeMap, BTreeSet};
@@ -82,16 +84,11 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
 
 async fn begin(call: Call) -> Result<HttpResponse, Problem> {
     let write = WriteRequest::read(&call);
-    let DrainRequest { to } = call.body_or_default()?;
+    let request = call.body_or_default()?;
     let reading = reading(&call).await?;
     let (api, fleet) = (&call.api, &reading.fleet);
     let datastore = lookup::datastore(fleet, call.path("datastore"))?;
-    let to = to.map(|name| lookup::datastore(fleet, &name)).transpose()?.map(|to| to.id);
-    let from = datastore.id;
-    if to == Some(from) {
-        let detail = "to: must differ from the datastore that is being drained";
-        return Err(Problem::new(ProblemKind::Contradiction, detail).at("to"));
-    }
+    let (from, to) = (datastore.id, target(fleet, datastore, request)?);
     // Before changing anything, search the datastore for volumes that the cell has no record of. If
     // no host can run that search, the drain fails, because it could not report which objects stay
     // on the datastore.
@@ -127,6 +124,15 @@ async fn begin(call: Call) -> Result<HttpResponse, Problem> {
     images::copy(&call, from, to).await;
     let readers = images::readers(api, &newest(api), from).await;
     let stay = deltas::start_moves(&call, &write, (from, to), &readers).await?;
+    for held in fleet.reservations_at(from) {
+        let step = format!("move {}", held.id);
+        if let Ok(command) = reservation_move(&newest(api), held, (from, to))
+            && let Err(problem) = write.submit(api, EndpointId::SYSTEM, &step, command).await
+            && problem.kind.status() >= ProblemKind::TooMany.status()
+        {
+            return Err(problem);
+        }
+    }
     let mut view = left(&newest(api), from, &refused, unknown);
     view.image_readers = images::states(&newest(api), &readers);
     let disks = view.delta_disks.iter_mut().chain(&mut view.image_readers);
@@ -134,6 +140,35 @@ async fn begin(call: Call) -> Result<HttpResponse, Problem> {
         disk.stays = stay.get(&disk.container_vm).cloned().or(disk.stays.take());
     }
     Ok(HttpResponse::Ok().json(view))
+}
+
+fn target(
+    fleet: &Fleet,
+    from: &Datastore,
+    DrainRequest { to }: DrainRequest,
+) -> Result<Option<DatastoreId>, Problem> {
+    let to = to.map(|name| lookup::datastore(fleet, &name)).transpose()?.map(|to| to.id);
+    if to == Some(from.id) {
+        let detail = "to: must differ from the datastore that is being drained";
+        return Err(Problem::new(ProblemKind::Contradiction, detail).at("to"));
+    }
+    Ok(to)
+}
+
+/// The reservation keeps its host.
+fn reservation_move(
+    fleet: &Fleet,
+    held: &Reservation,
+    (from, to): (DatastoreId, Option<DatastoreId>),
+) -> Result<CommandBody, String> {
+    let (datastore, mut to) =
+        (deltas::destination(fleet, (from, to), held.wish.demand.disk)?, held.place.clone());
+    to.delta
+        .iter_mut()
+        .chain(&mut to.disks)
+        .filter(|id| **id == from)
+        .for_each(|id| *id = datastore);
+    Ok(CommandBody::Protection(Box::new(ProtectionCommand::MoveReservation { id: held.id, to })))
 }
 
 /// Returns the volumes on datastore `from` that the drain still has to move: all except volumes
@@ -215,8 +250,9 @@ fn left(
     fleet: &Fleet,
     datastore: DatastoreId,
     refused: &BTreeMap<VolumeId, String>,
-    unknown: Vec<String>,
+    mut unknown: Vec<String>,
 ) -> DrainView {
+    unknown.extend(fleet.reservations_at(datastore).map(|held| format!("placement/{}", held.id)));
     let qualified_name =
         |owner, name: &str| format!("{}/{name}", show::endpoint_name(fleet, owner));
     let volumes = fleet.volumes().filter(|volume| volume.state != VolumeState::Removing);

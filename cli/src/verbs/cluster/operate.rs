@@ -6,6 +6,7 @@ use crate::verbs::placement::demand::parse_label;
 use crate::verbs::rejection::with_host_reasons;
 use crate::verbs::{drain, get, mobility, output, selector};
 use anyhow::{Context, Result};
+use berth_client::view::PreviewRequest;
 use berth_local_cell::power;
 
 use berth_client::WriteOptions;
@@ -27,6 +28,9 @@ pub struct MaintenanceArguments {
     /// Leave maintenance mode.
     #[arg(long)]
     off: bool,
+    /// Show the risks that this adds, and change nothing.
+    #[arg(long, conflicts_with = "off")]
+    dry_run: bool,
     #[command(flatten)]
     connection: Connection,
 }
@@ -128,8 +132,8 @@ pub enum ClusterVerb {
     },
     /// Move all running container VMs to other clusters, and stop new placements in this one.
     ///
-    /// Stopped containers and unmounted volumes stay. The cluster stays drained until `berth cluster
-    /// undrain`.
+    /// Stopped containers, volumes and images move too, unless other clusters reach them. The cluster
+    /// stays drained until `berth cluster undrain`.
     #[command(after_help = "Examples:\n  \
 berth cluster drain east\n  \
 berth cluster drain east --to-cluster west --move-pinned")]
@@ -208,7 +212,14 @@ pub enum DatastoreVerb {
 const OPTIONS: WriteOptions = WriteOptions::NONE;
 
 pub async fn maintenance(arguments: MaintenanceArguments) -> Result<()> {
-    let MaintenanceArguments { hosts, off, connection } = arguments;
+    let MaintenanceArguments { hosts, off, dry_run, connection } = arguments;
+    let operation = PreviewRequest::Maintenance { hosts: hosts.clone() };
+    if dry_run {
+        return mobility::preview::show(&connection.client()?, &operation, connection.output).await;
+    }
+    if !off {
+        mobility::preview::warn(&connection.client()?, &operation).await;
+    }
     let Some(host) = selector::single_host(&hosts) else {
         let mut change = HostChange::default();
         change.maintenance = Some(!off);
@@ -235,7 +246,7 @@ pub async fn host(verb: HostVerb) -> Result<()> {
         HostVerb::Status { host, connection } => mobility::drain::status(&host, &connection).await,
         HostVerb::Drain(arguments) => mobility::drain::drain(arguments).await,
         HostVerb::Undrain { hosts, connection } => {
-            maintenance(MaintenanceArguments { hosts, off: true, connection }).await
+            maintenance(MaintenanceArguments { hosts, off: true, dry_run: false, connection }).await
         }
         HostVerb::Label { hosts, set, remove, connection } => {
             let mut change = HostChange::default();

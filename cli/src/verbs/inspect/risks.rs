@@ -92,5 +92,9 @@ pub fn protection(view: &ProtectionView) -> Vec<String> {
             it.backed_up_at_ms.map_or("none".to_owned(), units::time)
         )
     });
-    losses.chain(datastores).chain(volumes).collect()
+    let stopped = view
+        .losses
+        .is_empty()
+        .then(|| "No loss is assessed until it runs on a connected host".to_owned());
+    losses.chain(stopped).chain(datastores).chain(volumes).collect()
 }

@@ -85,7 +85,7 @@ fn render(
         clusters.sort_by_key(|cluster| std::cmp::Reverse(usage(cluster)));
     }
     if !clusters.is_empty() {
-        let header = ["cluster", "hosts up", "placed", "cpu", "memory", "failover headroom"];
+        let header = ["cluster", "hosts up", "placed", "cpu", "memory", "free if a host fails"];
         let rows = clusters.iter().take(CLUSTERS_MAX).map(|cluster| row(cluster)).collect();
         text += &format!("\n{}", output::render_table(&header, rows));
         text += &more(clusters.len() as u64, CLUSTERS_MAX, "`berth get clusters`");

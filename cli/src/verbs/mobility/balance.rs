@@ -35,6 +35,8 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let Arguments { cluster, apply: is_applied, connection } = arguments;
     let (client, format) = (connection.client()?, connection.output);
     super::preview::warn(&client, &PreviewRequest::Balance { cluster: cluster.clone() }).await;
+    let holds = client.holds().await.into_iter().flat_map(|it| it.items);
+    crate::verbs::warnings::print(holds.filter(|it| it.reason == "moves").map(|it| it.summary));
     let Some(cluster) = cluster else {
         return super::cell_plan::run(&client, is_applied, format).await;
     };

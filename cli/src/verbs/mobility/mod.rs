@@ -9,7 +9,7 @@ pub mod balance;
 pub mod cell_plan;
 pub mod cluster_drain;
 pub mod drain;
-mod preview;
+pub mod preview;
 pub mod rolling;
 pub mod upgrade;
 
@@ -19,7 +19,7 @@ use super::polling::retry_unavailable;
 use super::rejection::with_host_reasons;
 use anyhow::{Context, Result, bail};
 use berth_cli_base::{progress, units};
-use berth_client::view::{MigrationOptions, MigrationView};
+use berth_client::view::{MigrationOptions, MigrationView, PreviewRequest};
 use berth_client::{Client, WriteOptions};
 
 /// Seconds between progress messages for a running migration.
@@ -57,6 +57,9 @@ pub struct Arguments {
     /// Cancel the migration in progress.
     #[arg(long, conflicts_with_all = ["to", "to_cluster", "datastore", "cold", "allow_cold"])]
     cancel: bool,
+    /// Show the moves and the risks that they add, and change nothing.
+    #[arg(long, conflicts_with = "cancel")]
+    dry_run: bool,
     /// Do not wait until the migration has finished.
     #[arg(long)]
     no_wait: bool,
@@ -104,6 +107,7 @@ pub async fn migrate(arguments: Arguments) -> Result<()> {
         cold,
         allow_cold,
         cancel,
+        dry_run,
         no_wait,
         connection,
     } = arguments;
@@ -114,6 +118,14 @@ pub async fn migrate(arguments: Arguments) -> Result<()> {
             let mut request = MigrationOptions::default();
             (request.to, request.to_cluster, request.cold) = (to, to_cluster, cold);
             (request.datastore, request.allow_cold) = (datastore, allow_cold);
+            let operation = PreviewRequest::Migration {
+                container: container.clone(),
+                options: request.clone(),
+            };
+            if dry_run {
+                return preview::show(&client, &operation, connection.output).await;
+            }
+            preview::warn(&client, &operation).await;
             (client.migrate_with(&container, &request, options).await, "moved")
         }
     };

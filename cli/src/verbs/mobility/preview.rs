@@ -17,7 +17,9 @@ pub async fn show(client: &Client, request: &PreviewRequest, format: Format) -> 
     if format != Format::Table {
         return output::structured(format, &view);
     }
-    move_table(&view.moves)?;
+    let disks =
+        view.disks.iter().map(|it| [&it.kind, &it.name, &it.from, &it.to].map(Clone::clone).into());
+    move_table(&view.moves, disks)?;
     let stuck = view.moves.iter().filter(|one| one.to.is_none()).count();
     output::line(&format!("without another host: {stuck}; new risks: {}", view.risks.len()))?;
     new_risks(request, &view)
@@ -41,11 +43,17 @@ pub async fn warn(client: &Client, request: &PreviewRequest) -> Vec<String> {
         // The operation reports a wrong request itself. A host's own certificate may not ask for a preview.
         Ok(Err(error))
             if error.problem().is_some_and(|it| {
-                (400..429).contains(&it.status) && !it.detail.starts_with("no such path")
+                (400..429).contains(&it.status)
+                    && !it.detail.starts_with("no such path")
+                    && !it.detail.starts_with("the risks are unknown")
             }) => {}
         Ok(Err(error))
-            if matches!(request, PreviewRequest::Balance { .. })
-                && error.problem().is_some_and(|it| it.status == 404) => {}
+            if matches!(
+                request,
+                PreviewRequest::Balance { .. }
+                    | PreviewRequest::Migration { .. }
+                    | PreviewRequest::Maintenance { .. }
+            ) && error.problem().is_some_and(|it| it.status == 404) => {}
         Ok(Err(_)) | Err(_) => warnings::print([
             "no preview is available; check `berth get risks` afterwards".to_owned(),
         ]),

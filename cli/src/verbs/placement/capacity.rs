@@ -134,6 +134,8 @@ pub async fn what_if(question: WhatIf) -> Result<()> {
             connection
         }
         WhatIf::Drain { mut hosts, connection } => {
+            let clusters = hosts.iter().filter_map(|it| it.strip_prefix("cluster="));
+            crate::verbs::warnings::print(clusters.map(|name| format!("a drain of hosts stays in their cluster; see `berth cluster drain {name} --dry-run`")));
             if hosts.len() == 1 {
                 request.drain = hosts.pop();
             } else {
@@ -146,7 +148,10 @@ pub async fn what_if(question: WhatIf) -> Result<()> {
     show_moves(&response, connection.output)
 }
 
-pub fn move_table(moves: &[berth_client::view::MoveView]) -> Result<()> {
+pub fn move_table(
+    moves: &[berth_client::view::MoveView],
+    more: impl IntoIterator<Item = Vec<String>>,
+) -> Result<()> {
     let rows: Vec<Vec<String>> = moves
         .iter()
         .map(|one| {
@@ -155,6 +160,7 @@ pub fn move_table(moves: &[berth_client::view::MoveView]) -> Result<()> {
             let name = one.name.clone().unwrap_or_else(|| one.id.chars().take(24).collect());
             vec![one.kind.clone(), name, one.from.clone(), to.to_owned()]
         })
+        .chain(more)
         .collect();
     output::table(&["kind", "name", "from", "to"], rows)
 }
@@ -163,7 +169,7 @@ fn show_moves(response: &WhatIfView, format: Format) -> Result<()> {
     if format != Format::Table {
         return output::structured(format, response);
     }
-    move_table(&response.moves)?;
+    move_table(&response.moves, [])?;
     for cluster in &response.suspended {
         output::line(&format!(
             "cluster {cluster} would be braked or is disarmed: its restarts would wait for an operator"

@@ -15,6 +15,7 @@ use super::admit::{AdmissionRequest, Delta, Disks, LoadBasis, check_shape};
 use super::keys::Fingerprint;
 use super::rules::MatchedRules;
 use super::{ApplyContext, Fleet, hash};
+use berth_model::availability::Finding;
 use berth_model::change::{Answer, Change};
 use berth_model::command::{Planned, Reserve, ReserveItem};
 use berth_model::event::{FleetEventKind, Subject};
@@ -257,11 +258,35 @@ impl Fleet {
     pub(crate) fn is_to_move(&self, held: &Reservation) -> bool {
         let host = held.place.host;
         self.has_safeguards()
-            && (self.drain_of(host).is_some_and(|it| it.migrates()) || self.is_handing_over(host))
+            && (self.drain_of(host).is_some_and(|it| it.migrates())
+                || self.is_handing_over(host)
+                || self.is_failing_over(host))
             && self.hold_on(&berth_model::Record::Host(host)).is_none()
             && held.wish.demand.host.is_none()
             && !held.is_for_migration()
             && !self.indexes.claims.contains_key(&held.id)
+    }
+
+    /// Whether the host has died unexpectedly, and HA may act on that.
+    pub(crate) fn is_failing_over(&self, host: HostId) -> bool {
+        self.drain_of(host).is_none()
+            && self.incident_of(host).is_some_and(|it| {
+                (it.off.is_some() || it.finding == Finding::Dead)
+                    && self.allows_automatic_moves(it.cluster)
+            })
+    }
+
+    /// The reservations that hold space on a datastore, except those of migrations and container VMs.
+    pub fn reservations_at(&self, datastore: DatastoreId) -> impl Iterator<Item = &Reservation> {
+        self.reservations().filter(move |held| self.own_datastores(held).any(|id| id == datastore))
+    }
+
+    fn own_datastores<'a>(
+        &self,
+        held: &'a Reservation,
+    ) -> impl Iterator<Item = DatastoreId> + use<'a> {
+        let is_own = !held.is_for_migration() && !self.indexes.claims.contains_key(&held.id);
+        held.place.delta.iter().chain(&held.place.disks).copied().filter(move |_| is_own)
     }
 
     pub(super) fn move_reservation(
@@ -270,7 +295,12 @@ impl Fleet {
         id: ReservationId,
         to: Placement,
     ) -> Answer {
-        let old = self.reservations.get(&id).filter(|it| self.is_to_move(it)).cloned();
+        let is_closed = |id| self.datastore(id).is_some_and(|it| it.maintenance);
+        let old = self
+            .reservations
+            .get(&id)
+            .filter(|it| self.is_to_move(it) || self.own_datastores(it).any(is_closed))
+            .cloned();
         let old = old.ok_or(Rejection::NoSuchReservation(id))?;
         let (owner, spec) = (old.meta.endpoint, &old.wish);
         check_shape(&spec.demand, &to)?;

@@ -218,7 +218,12 @@ impl<'a> Planner<'_, 'a> {
                 let is_better = |fleet: &Fleet, charge: Resources| {
                     let [source, target] = [from.id, to.id].map(|id| fleet.load_of_cluster(id));
                     let filled = larger_share(target.charged + charge, target.limit);
-                    let relieved = larger_share(source.charged - charge, source.limit);
+                    // The load of a cluster omits its hosts in maintenance.
+                    let left = Resources {
+                        cpu: source.charged.cpu.saturating_sub(charge.cpu),
+                        memory: source.charged.memory.saturating_sub(charge.memory),
+                    };
+                    let relieved = larger_share(left, source.limit);
                     filled < high && filled <= relieved + GOAL_GAP
                 };
                 self.send_next((from, to), &MigrationReason::new(Cause::Balance, text), is_better)

@@ -419,11 +419,11 @@ impl MoveGroup {
             self.initiator == MoveInitiator::Drain && host.cluster != candidate.cluster;
         match mode {
             Manner::Live if is_compatible && self.initiator != MoveInitiator::Automatic => {
-                copies(Manner::Live).or_else(|why: MigrationBlocker| {
-                    let cold =
-                        (leaves_cluster && !why.is_transient()).then(|| copies(Manner::Cold));
-                    cold.filter(|cold| !matches!(cold, Ok((_, None)))).unwrap_or(Err(why))
-                })
+                let live: Result<_, MigrationBlocker> = copies(Manner::Live);
+                let is_possible =
+                    live.as_ref().map_or_else(|why| why.is_transient(), |(_, it)| it.is_some());
+                let cold = (leaves_cluster && !is_possible).then(|| copies(Manner::Cold));
+                cold.filter(|cold| !matches!(cold, Ok((_, None)))).unwrap_or(live)
             }
             Manner::Live | Manner::Cold if leaves_cluster => copies(Manner::Cold),
             Manner::Cold if matches!(self.initiator, MoveInitiator::Operator { .. }) => {

@@ -1,10 +1,10 @@
-//! Moves reservations off drained hosts, after the container VMs.
+//! Moves reservations off drained and dead hosts, after the container VMs.
 
 use super::{SEARCHES_MAX, later};
 use crate::fleet::Fleet;
 use crate::placement::{Guides, PlacementQuery, scan};
 use berth_model::protection::ProtectionCommand;
-use berth_model::{CommandBody, Reservation, ReservationId, Timestamp, Victim};
+use berth_model::{CommandBody, HostId, Reservation, ReservationId, Timestamp, Victim, VmState};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Time for which reservations wait for container VMs that do not leave, and before a search is repeated.
@@ -33,13 +33,26 @@ impl ReservationMover {
                 busy.insert(cluster_of(host));
             }
         }
-        let hosts = fleet.drains().filter(|(host, _)| !busy.contains(&cluster_of(*host)));
+        let has_any = |host: &HostId| fleet.reservations_on(*host).next().is_some();
+        let mut dead: Vec<_> = fleet
+            .silences()
+            .map(|it| it.host)
+            .filter(|host| has_any(host) && fleet.is_failing_over(*host))
+            .collect();
+        if !dead.is_empty() && is_restarting(fleet) {
+            dead.clear();
+        }
+        let hosts = fleet
+            .drains()
+            .map(|(host, _)| host)
+            .chain(dead)
+            .filter(|host| !busy.contains(&cluster_of(*host)));
         let is_due = |held: &&Reservation| {
             fleet.is_to_move(held)
                 && self.searched_at.get(&held.id).is_none_or(|at| later(*at, WAIT_MS) <= now)
         };
         let mut due: Vec<&Reservation> =
-            hosts.flat_map(|(host, _)| fleet.reservations_on(host)).filter(is_due).collect();
+            hosts.flat_map(|host| fleet.reservations_on(host)).filter(is_due).collect();
         due.sort_by_key(|it| {
             (self.searched_at.get(&it.id), -it.wish.demand.priority, it.meta.created, it.id)
         });
@@ -61,6 +74,14 @@ impl ReservationMover {
     }
 }
 
+/// Whether a container VM of a dead host may still take a host.
+fn is_restarting(fleet: &Fleet) -> bool {
+    fleet.silences().any(|it| fleet.is_failing_over(it.host) && fleet.to_fence(it).next().is_some())
+        || fleet
+            .recovering()
+            .any(|vm| !matches!(vm.state, VmState::Waiting { refused: Some(_), .. }))
+}
+
 /// Like a container VM, a reservation leaves its cluster only if the whole cluster is drained.
 fn query_for<'a>(fleet: &Fleet, held: &'a Reservation) -> PlacementQuery<'a> {
     let cluster = fleet.host(held.place.host).and_then(|host| fleet.cluster(host.cluster));
@@ -70,5 +91,29 @@ fn query_for<'a>(fleet: &Fleet, held: &'a Reservation) -> PlacementQuery<'a> {
         holds_quota: true,
         within,
         ..PlacementQuery::hold(held.meta.endpoint, &held.wish)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fleet::testing::*;
+
+    #[test]
+    fn reservation_leaves_dead_host_after_its_container_vms_unless_ha_is_disarmed() {
+        let mut cell = Cell::guarded(3);
+        cell.raise_level(berth_model::FeatureLevel::NEWEST);
+        cell.run_labelled(1, 1, 100, "");
+        cell.reserve(1, placement_spec(""), on(1)).unwrap();
+        let plan =
+            |cell: &Cell| ReservationMover::default().plan(&cell.fleet, Timestamp(cell.time));
+        cell.lose(1);
+        assert_eq!(plan(&cell), []);
+        cell.run(1, 2);
+        cell.change_availability(|policy| policy.armed = false);
+        assert_eq!(plan(&cell), []);
+        cell.change_availability(|policy| policy.armed = true);
+        cell.apply_as_system(plan(&cell).remove(0)).unwrap();
+        assert_ne!(cell.fleet.reservation(reservation_id(1)).unwrap().place.host, host_id(1));
     }
 }

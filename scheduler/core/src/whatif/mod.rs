@@ -9,6 +9,7 @@
 mod capacity;
 mod certainty;
 mod dry_run;
+mod growth;
 mod moves;
 mod preview;
 pub mod protection;
@@ -18,8 +19,9 @@ mod tests;
 
 pub use capacity::{AfterLoss, Capacity, CapacityScope};
 pub use dry_run::{Trial, trial};
+pub use growth::check_growth;
 pub use moves::{Move, MoveSubject, Moves};
-pub use preview::{PlannedOperation, Preview, Stage, preview};
+pub use preview::{MovedDisk, PlannedOperation, Preview, Stage, after_step, preview};
 
 use crate::fleet::Fleet;
 use berth_model::{ClusterId, EndpointId, HostId, PlacementSpec};

@@ -96,7 +96,10 @@ pub(super) fn finish_drain(
     let left: BTreeMap<ContainerId, Leaving> = statuses.flat_map(|status| status.left).collect();
     let obstacle = |vm: &ContainerVm, _| {
         if after.fleet.is_frozen(vm.id) {
-            let why = if vm.task().is_some() {
+            let is_held = |id| after.fleet.hold_on(&berth_model::Record::Service(id)).is_some();
+            let why = if vm.task().is_some_and(|it| is_held(it.service)) {
+                "it stops, and its service is held; see `berth hold ls`"
+            } else if vm.task().is_some() {
                 "it stops, and its service replaces it"
             } else {
                 "it stays stopped until its host is back"

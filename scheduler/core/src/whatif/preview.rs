@@ -20,8 +20,8 @@ pub enum PlannedOperation {
     Empty(CommandBody, Vec<HostId>),
     /// The step starts a rolling maintenance.
     Roll(ClusterId, RollingStep),
-    /// Each command starts the next move of a balancing plan.
-    Balance(Vec<CommandBody>),
+    /// Each command waits until the moves of the previous one have ended.
+    Steps(Vec<CommandBody>),
 }
 
 #[derive(Default)]
@@ -29,10 +29,17 @@ pub struct Preview {
     pub moves: Vec<Move>,
     /// The state in each turn of a rolling maintenance, and then the final state.
     pub stages: Vec<Stage>,
-    /// The container VMs and volumes that leave shared storage, each with its new datastore.
-    pub unshared: Vec<(StoredObject, DatastoreId)>,
+    pub disks: Vec<MovedDisk>,
     /// The reasons why the operation may not finish as `moves` predicts.
     pub obstacles: Vec<String>,
+}
+
+/// A delta disk or volume that changes its datastore.
+pub struct MovedDisk {
+    pub object: StoredObject,
+    pub from: DatastoreId,
+    pub to: DatastoreId,
+    pub leaves_shared_storage: bool,
 }
 
 pub struct Stage {
@@ -69,10 +76,10 @@ pub fn preview(
             after.apply(EndpointId::SYSTEM, CommandBody::RollMaintenance { cluster, step })?;
             (states, within) = (preview.roll(&mut after, cluster), Some(cluster));
         }
-        PlannedOperation::Balance(commands) if commands.is_empty() => return Ok(preview),
-        PlannedOperation::Balance(commands) => preview.balance(&mut after, commands),
+        PlannedOperation::Steps(commands) if commands.is_empty() => return Ok(preview),
+        PlannedOperation::Steps(commands) => preview.step_through(&mut after, commands),
     }
-    preview.unshared = unshared(fleet, &after.fleet);
+    preview.disks = moved_disks(fleet, &after.fleet);
     let last = if planted::is(Bug::PreviewOfOldState) { Arc::clone(fleet) } else { after.fleet };
     let before = assess(fleet, |_| true, is_cancelled);
     let stage = |(fleet, within): (Arc<Fleet>, Option<ClusterId>)| {
@@ -83,6 +90,14 @@ pub fn preview(
     let all = states.into_iter().map(|it| (it, within)).chain([(last, None)]);
     preview.stages = all.take_while(|_| !is_cancelled()).map(stage).collect();
     Ok(preview)
+}
+
+/// Returns the state after one of the commands of [`PlannedOperation::Steps`].
+pub fn after_step(fleet: &Arc<Fleet>, command: CommandBody) -> Result<Arc<Fleet>, Rejection> {
+    let mut after = Simulation::of(Arc::clone(fleet));
+    after.apply(EndpointId::SYSTEM, command)?;
+    after.finish_moves();
+    Ok(after.fleet)
 }
 
 impl Preview {
@@ -151,7 +166,7 @@ impl Preview {
         self.empty(&before, after, &[]);
     }
 
-    fn balance(&mut self, after: &mut Simulation<'_>, commands: Vec<CommandBody>) {
+    fn step_through(&mut self, after: &mut Simulation<'_>, commands: Vec<CommandBody>) {
         let before = Arc::clone(&after.fleet);
         after.finish_moves();
         for command in commands {
@@ -233,7 +248,7 @@ fn preemption(before: &Fleet, after: &Fleet, victim: Victim) -> Option<Move> {
     Some(Move { subject, from, to: to.ok_or_else(Box::default), blocker })
 }
 
-fn unshared(before: &Fleet, after: &Fleet) -> Vec<(StoredObject, DatastoreId)> {
+fn moved_disks(before: &Fleet, after: &Fleet) -> Vec<MovedDisk> {
     let is_shared = |id| before.datastore(id).is_some_and(|it| it.hosts.len() > 1);
     let vms = after.containers_changed(before).filter_map(|(id, vm)| {
         Some((StoredObject::ContainerVm(id), before.container(id)?.datastore?, vm?.datastore?))
@@ -241,8 +256,14 @@ fn unshared(before: &Fleet, after: &Fleet) -> Vec<(StoredObject, DatastoreId)> {
     let volumes = after.volumes().filter_map(|it| {
         Some((StoredObject::Volume(it.id), before.volume(it.id)?.datastore()?, it.datastore()?))
     });
-    let all = vms.chain(volumes).filter(|(_, from, to)| is_shared(*from) && !is_shared(*to));
-    all.map(|(object, _, to)| (object, to)).collect()
+    let all = vms.chain(volumes).filter(|(_, from, to)| from != to);
+    all.map(|(object, from, to)| MovedDisk {
+        object,
+        from,
+        to,
+        leaves_shared_storage: is_shared(from) && !is_shared(to),
+    })
+    .collect()
 }
 
 fn name(fleet: &Fleet, object: StoredObject) -> String {

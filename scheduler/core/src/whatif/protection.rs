@@ -329,7 +329,11 @@ impl Failure<'_> {
             volumes.chain(now.datastore).find(|id| !before.hosts_at(*id).any(is_target));
         match (lost_disk, &now.state) {
             _ if blocker == Some(FailoverBlocker::NoDatastore) => Cause::Capacity,
-            (Some(id), _) if before.hosts_at(id).any(|it| it.maintenance && self.survives(it)) => {
+            (Some(id), _)
+                if before
+                    .hosts_at(id)
+                    .any(|it| it.maintenance && self.survives(it) || !it.is_connected()) =>
+            {
                 Cause::NoOtherHost
             }
             (Some(id), _) => Cause::Disk(id),

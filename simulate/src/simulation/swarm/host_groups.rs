@@ -32,7 +32,7 @@ pub fn act(cell: &mut Cell) -> Result<(), Violation> {
                 (Record::Cluster(cluster.id), Setting::CellBalancing(settings).into());
             CommandBody::ChangeSettings { record, set, remove: Vec::new() }
         }
-        20..23 => return move_disks(cell),
+        20..23 => return disk_move(cell).map_or(Ok(()), |it| cell.require(EndpointId::SYSTEM, it)),
         23 | 24 => return fill_datastore(cell, 5),
         25.. => {
             let Some(endpoint) = cell.pick(fleet.endpoints()) else { return Ok(()) };
@@ -83,16 +83,14 @@ pub fn act(cell: &mut Cell) -> Result<(), Violation> {
     cell.apply(command).map(drop)
 }
 
-fn move_disks(cell: &mut Cell) -> Result<(), Violation> {
+/// Returns a possible move of a random container VM's disks.
+pub fn disk_move(cell: &mut Cell) -> Option<CommandBody> {
     let fleet = Arc::clone(&cell.fleet);
-    let (vm, to) = (cell.pick(fleet.containers()), cell.pick(fleet.datastores()));
-    let (Some(vm), Some(to)) = (vm, to) else { return Ok(()) };
+    let (vm, to) = cell.pick(fleet.containers()).zip(cell.pick(fleet.datastores()))?;
     let disks = DiskMove { container: vm.id, to: to.id, with_volumes: cell.rng.permille(500) };
-    let Ok(moves) = moves_to_datastore(&fleet, disks, (None, None), cell.rng.permille(300)) else {
-        return Ok(());
-    };
+    let moves = moves_to_datastore(&fleet, disks, (None, None), cell.rng.permille(300)).ok()?;
     let reason = MigrationReason::new(Cause::Operator, "");
-    cell.require(EndpointId::SYSTEM, CommandBody::MigrateDisks { moves, reason, disks })
+    Some(CommandBody::MigrateDisks { moves, reason, disks })
 }
 
 /// Makes the hosts of a datastore report that only `percent` of it is free.

@@ -8,7 +8,9 @@ use crate::show;
 
 use berth_model::mobility::{Cause, DiskMove, MigrationReason};
 use berth_model::view::DrainedDeltaView;
-use berth_model::{Bytes, CommandBody, ContainerId, ContainerVm, DatastoreId, EndpointId, VmState};
+use berth_model::{
+    Bytes, CommandBody, ContainerId, ContainerVm, DatastoreId, EndpointId, Rejection, VmState,
+};
 use berth_scheduler::Fleet;
 use berth_scheduler_core::mobility;
 use std::collections::{BTreeMap, BTreeSet};
@@ -51,18 +53,9 @@ pub async fn start_moves(
                 continue;
             }
         };
-        let moves = match disks {
-            Some(disks) => mobility::moves_to_datastore(&fleet, disks, (None, None), false),
-            None => mobility::moves_for(&fleet, vm.id, None, false),
-        };
-        let started = match moves {
-            Ok(moves) => {
+        let started = match migration(&fleet, vm.id, disks, &text) {
+            Ok(migrate) => {
                 searches += 1;
-                let reason = MigrationReason::new(Cause::Operator, text.clone());
-                let migrate = match disks {
-                    Some(disks) => CommandBody::MigrateDisks { moves, reason, disks },
-                    None => CommandBody::Migrate { moves, reason },
-                };
                 write.submit(&call.api, EndpointId::SYSTEM, &step, migrate).await.map(drop)
             }
             Err(rejection) => {
@@ -81,6 +74,24 @@ pub async fn start_moves(
         tokio::task::yield_now().await;
     }
     Ok(refused)
+}
+
+pub fn migration(
+    fleet: &Fleet,
+    id: ContainerId,
+    disks: Option<DiskMove>,
+    text: &str,
+) -> Result<CommandBody, Rejection> {
+    let reason = MigrationReason::new(Cause::Operator, text);
+    Ok(match disks {
+        Some(disks) => {
+            let moves = mobility::moves_to_datastore(fleet, disks, (None, None), false)?;
+            CommandBody::MigrateDisks { moves, reason, disks }
+        }
+        None => {
+            CommandBody::Migrate { moves: mobility::moves_for(fleet, id, None, false)?, reason }
+        }
+    })
 }
 
 fn has_other_image(fleet: &Fleet, vm: &ContainerVm, from: DatastoreId) -> bool {

@@ -7,6 +7,7 @@
 
 use crate::fleet::{ApplyContext, Fleet};
 use berth_model::Admission;
+use berth_model::availability::HaPolicy;
 use berth_model::protection::Admitted;
 use berth_model::service::{RestartCondition, Service, Task};
 use berth_model::{
@@ -45,6 +46,8 @@ impl Fleet {
             && after.extension.admitted().is_none()
             && (after.restarts.due.or(before.restarts.due).is_some()
                 || before.extension.quota_claim().is_some()
+                || Fleet::failed_restart(before).is_some()
+                || has_missed_failover(before)
                 || before.comes_back && !before.displaced && !planted::is(Bug::AdmissionForgotten)
                 || before.state == VmState::Created && self.replaces_admitted_task(after))
         {
@@ -153,4 +156,10 @@ impl Fleet {
                 && !self.tasks_in_slot(task.service, task.slot).any(|it| self.is_admitted(it))
         })
     }
+}
+
+/// Whether the container VM went down with its host, and a client has to start it.
+fn has_missed_failover(vm: &ContainerVm) -> bool {
+    matches!(&vm.state, VmState::Exited { exit, .. } if exit.is_lost_with_host())
+        && HaPolicy::of(&vm.spec).fails_over
 }

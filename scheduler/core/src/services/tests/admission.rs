@@ -222,3 +222,25 @@ fn frozen_container_keeps_its_quota_until_it_runs_or_is_stopped() {
         assert_eq!(driver.cell.fleet.usage(ENDPOINT).cpu, MilliCpus(1000));
     }
 }
+
+#[test]
+fn growth_of_tasks_is_refused_in_advance_only_if_the_reserve_is_the_obstacle() {
+    for (replicas, cpus, is_refused) in [(2, 2, false), (6, 1, false), (6, 2, true), (2, 5, false)]
+    {
+        let driver = guarded(ONE).deploy(web(replicas));
+        let (fleet, task) = (
+            &driver.cell.fleet,
+            spec(Demand { cpu: MilliCpus::whole(cpus), disk: Bytes::gib(1), ..demand() }),
+        );
+        let check = |spec| {
+            crate::whatif::check_growth(fleet, fleet.service(WEB).unwrap(), spec, &task).is_err()
+        };
+        let (stop_first, mut start_first) = (web(replicas), web(replicas));
+        start_first.update.order = berth_model::service::UpdateOrder::StartFirst;
+        assert_eq!(
+            [&stop_first, &start_first].map(check),
+            [is_refused, false],
+            "{replicas} of {cpus}"
+        );
+    }
+}

@@ -45,7 +45,7 @@ fn choose(cell: &mut Cell) -> Option<PlannedOperation> {
         cell.pick(fleet.hosts().filter(|it| it.is_connected() && !fleet.is_empty_host(it.id)))?;
     let (host, cluster) = (busy.id, busy.cluster);
     let hosts = fleet.hosts_of(cluster).map(|it| it.id).collect();
-    Some(match cell.rng.within(0..6) {
+    Some(match cell.rng.within(0..8) {
         0 => PlannedOperation::Empty(CommandBody::DrainHost { host }, vec![host]),
         1 | 2 => PlannedOperation::Empty(
             CommandBody::ShutDownHost { host, reboot: cell.rng.permille(300), policy: None },
@@ -67,9 +67,11 @@ fn choose(cell: &mut Cell) -> Option<PlannedOperation> {
                 RollingStep::Start { hosts, options, reopens_first: false },
             )
         }
+        5 => PlannedOperation::Steps(vec![CommandBody::SetMaintenance { host, maintenance: true }]),
+        6 => PlannedOperation::Steps(vec![super::super::host_groups::disk_move(cell)?]),
         _ => {
             let advice = advise(&fleet, &Usage::default(), cluster, Timestamp(cell.now))?;
-            PlannedOperation::Balance(advice.proposals.iter().map(|it| it.command()).collect())
+            PlannedOperation::Steps(advice.proposals.iter().map(|it| it.command()).collect())
         }
     })
 }
@@ -80,10 +82,11 @@ fn perform(cell: &mut Cell, operation: PlannedOperation) -> Result<bool, Violati
     let command = match operation {
         PlannedOperation::Empty(command, _) => command,
         PlannedOperation::Roll(cluster, step) => CommandBody::RollMaintenance { cluster, step },
-        PlannedOperation::Balance(commands) => {
+        PlannedOperation::Steps(commands) => {
             for command in commands {
                 cell.require(EndpointId::SYSTEM, command)?;
-                (0..2).try_for_each(|_| super::super::nodes::report(cell))?;
+                // A cold move of a volume takes the most reports.
+                (0..6).try_for_each(|_| super::super::nodes::report(cell))?;
             }
             return Ok(true);
         }
@@ -98,7 +101,10 @@ fn check_protection(cell: &Cell, before: &Arc<Fleet>, said: &Preview) -> Result<
     let is_shared =
         |id: Option<_>| id.and_then(|id| before.datastore(id)).is_some_and(|it| it.hosts.len() > 1);
     for old in before.containers().filter(|vm| vm.has_used_delta() && is_shared(vm.datastore)) {
-        let is_said = said.unshared.iter().any(|(it, _)| *it == StoredObject::ContainerVm(old.id));
+        let is_said = said
+            .disks
+            .iter()
+            .any(|it| it.leaves_shared_storage && it.object == StoredObject::ContainerVm(old.id));
         if !is_said && cell.fleet.container(old.id).is_some_and(|vm| !is_shared(vm.datastore)) {
             return Err(format!("planned: {} leaves shared storage without a warning", old.name));
         }

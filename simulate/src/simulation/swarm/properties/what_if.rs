@@ -37,7 +37,9 @@ pub fn lose(cell: &mut Cell) -> Result<(), Violation> {
     super::check_settled(cell)?;
     // The `what-if` prediction assumes that no migration happens in the meantime, so skip the
     // comparison with the actual outcome if a migration has ended since.
-    if cell.fleet.ended_migration_count() > migrations || has_moved_reservations(cell, &before) {
+    if cell.fleet.ended_migration_count() > migrations
+        || has_moved_reservations(cell, &before, &hosts)
+    {
         return Ok(());
     }
     compare(cell, "what-if lose", &predicted)
@@ -53,7 +55,7 @@ pub fn protection(cell: &mut Cell) -> Result<(), Violation> {
     operator::allow_failovers(cell)?;
     cell.settle()?;
     if cell.fleet.ended_migration_count() > fleet.ended_migration_count()
-        || has_moved_reservations(cell, &fleet)
+        || has_moved_reservations(cell, &fleet, &loss.hosts)
     {
         return Ok(());
     }
@@ -75,10 +77,12 @@ pub fn protection(cell: &mut Cell) -> Result<(), Violation> {
     Ok(())
 }
 
-/// A loss can unblock the move of a reservation, which takes capacity like a migration.
-fn has_moved_reservations(cell: &Cell, before: &Fleet) -> bool {
+/// A loss can unblock the move of a reservation, which takes capacity like a migration. The reservations
+/// of the `lost` hosts must take none from their container VMs.
+fn has_moved_reservations(cell: &Cell, before: &Fleet, lost: &[HostId]) -> bool {
     before
         .reservations()
+        .filter(|it| !lost.contains(&it.place.host))
         .any(|old| cell.fleet.reservation(old.id).is_some_and(|it| it.place.host != old.place.host))
 }
 
@@ -102,7 +106,7 @@ pub fn drain(cell: &mut Cell) -> Result<(), Violation> {
 pub fn is_disturbed(cell: &Cell, before: &Fleet) -> bool {
     let mut migrations = cell.fleet.migrations_ended_after(before.ended_migration_count());
     migrations.any(|it| it.reason.cause != Cause::Drain)
-        || before.drains().next().is_some() && has_moved_reservations(cell, before)
+        || before.drains().next().is_some() && has_moved_reservations(cell, before, &[])
 }
 
 /// Applies the balancing advice as an operator would, starting each proposal after the previous one
