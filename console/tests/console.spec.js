@@ -168,7 +168,10 @@ test("drain empties a host, and balancing moves VMs back after undrain", async (
   await page.getByRole("button", { name: "Simulate" }).click();
   await expect(card(page, "What if this host fails?")).toContainText(/([1-9]) of \1 placements would find another host/);
   await capture("what-if");
-  const dialog = await confirm(page, "Drain", () => capture("drain"));
+  const dialog = await confirm(page, "Drain", async () => {
+    await expect(page.getByRole("dialog")).toContainText("Afterwards, container VMs");
+    await capture("drain");
+  });
   await expect(dialog).toContainText("h2 is drained.", { timeout: 60_000 });
   expect(await cell.get("/v1/hosts/h2")).toMatchObject({ maintenance: true, placed: 0 });
   await page.keyboard.press("Escape");

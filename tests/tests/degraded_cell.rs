@@ -16,6 +16,7 @@ fn cli_works_and_reports_problems_on_degraded_cell() {
     let cell = Cell::up_with("dg", 28800, &Vec::from_iter(options.split(' ')));
     cell.docker(1).load(&["busybox"]);
     check_previews(&cell);
+    check_growth(&cell);
     check_quick_reboot(&cell);
     check_shutdown_without_room(&cell);
     check_frozen_scheduler(&cell);
@@ -41,6 +42,35 @@ fn check_previews(cell: &Cell) {
     assert!(blocked.code == Some(1) && blocked.stderr.contains("web stays: "), "{blocked:?}");
     assert!(berth(cell, "status").contains("still holds disks"));
     berth(cell, "datastore maintenance shared --off");
+
+    claim("a datastore drain moves a reservation");
+    berth(cell, "place --reserve -m 64m --disk 1g --host h1");
+    berth(cell, "datastore drain shared --to h1-local");
+    let held = berth(cell, "get placements -o json");
+    assert!(held.contains("h1-local") && !held.contains("\"shared\""), "{held}");
+    berth(cell, "datastore maintenance shared --off");
+}
+
+fn check_growth(cell: &Cell) {
+    claim("an update whose larger tasks admission control would refuse stops no task");
+    let docker = |line: &str| cell.docker(1).run(&Vec::from_iter(line.split(' ')));
+    docker("swarm init").expect_success("swarm init");
+    docker("service create -d --no-resolve-image --name api --limit-memory 64m busybox forever")
+        .expect_success("service create");
+    wait::until(Duration::from_secs(60), "the service is ready", || {
+        let list = berth(cell, "get services");
+        if list.contains("1/1") { Ok(()) } else { Err(list) }
+    });
+    berth(cell, "policy set default --tolerate 1");
+    berth(cell, "maintenance h2");
+    let refused = docker("service update -d --limit-memory 600m api");
+    assert!(
+        refused.code == Some(1) && refused.stderr.contains("admission control would refuse"),
+        "{refused:?}"
+    );
+    for line in ["service delete api", "maintenance h2 --off", "policy set default --tolerate 0"] {
+        berth(cell, line);
+    }
 }
 
 fn check_quick_reboot(cell: &Cell) {

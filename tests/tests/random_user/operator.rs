@@ -86,7 +86,11 @@ pub const ACTIONS: &[Action] = &[
     action("preview", 4, |it| {
         let (host, cluster) = (it.pick(&HOSTS), it.pick(&CLUSTERS));
         let operation = match it.percent(50) {
-            true => format!("host {} {host}", it.pick(&["drain", "shutdown", "reboot"])),
+            true if it.percent(25) => format!("datastore drain shared --to {host}-local"),
+            true => format!(
+                "{} {host}",
+                it.pick(&["host drain", "host shutdown", "host reboot", "maintenance"])
+            ),
             false => format!(
                 "cluster {} {cluster}",
                 it.pick(&["drain", "rolling start", "upgrade-hosts"])

@@ -31,8 +31,12 @@ pub async fn warn(client: &Client, request: &PreviewRequest) -> Vec<String> {
     match tokio::time::timeout(TIMEOUT, client.preview(request)).await {
         Ok(Ok(view)) => {
             let stuck = view.moves.iter().filter_map(|one| {
-                let stops =
-                    matches!(request, PreviewRequest::Shutdown { .. }) && one.name.is_some();
+                let stops = !matches!(
+                    request,
+                    PreviewRequest::Drain { .. }
+                        | PreviewRequest::ClusterDrain { .. }
+                        | PreviewRequest::RollingMaintenance { .. }
+                ) && one.name.is_some();
                 let fate = if stops { "will be down" } else { "cannot move" };
                 let name = one.name.as_ref().unwrap_or(&one.id);
                 Some(format!("{name} {fate}: {}", one.explanation.as_ref()?.summary))

@@ -267,12 +267,12 @@ impl Fleet {
             && !self.indexes.claims.contains_key(&held.id)
     }
 
-    /// Whether the host has died unexpectedly, and HA may act on that.
+    /// Whether the host has died unexpectedly. Without proof that it is off, HA must be free to act.
     pub(crate) fn is_failing_over(&self, host: HostId) -> bool {
         self.drain_of(host).is_none()
             && self.incident_of(host).is_some_and(|it| {
-                (it.off.is_some() || it.finding == Finding::Dead)
-                    && self.allows_automatic_moves(it.cluster)
+                it.off.is_some()
+                    || it.finding == Finding::Dead && self.allows_automatic_moves(it.cluster)
             })
     }
 

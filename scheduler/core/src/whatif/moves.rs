@@ -3,7 +3,7 @@
 
 use super::simulation::{Simulation, placement_of};
 use crate::fleet::Fleet;
-use crate::mobility::{Leaving, drain_status};
+use crate::mobility::{Leaving, Mover, drain_status};
 use crate::placement::{PlacementIndex, PlacementQuery, explain};
 use berth_model::availability::{FailoverBlocker, Proof};
 use berth_model::mobility::MigrationBlocker;
@@ -44,7 +44,7 @@ pub struct Move {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MoveSubject {
     ContainerVm(ContainerId),
-    /// A reservation. If it does not move, as after a loss, the result shows where its future container
+    /// A reservation. If it does not move, the result shows where its future container
     /// VM would be placed.
     Reservation(ReservationId),
 }
@@ -72,6 +72,7 @@ pub(super) fn lose(mut after: Simulation<'_>, hosts: &[HostId]) -> Moves {
             one.to = target.clone().ok_or_else(Box::default);
         }
     }
+    moves.extend(moved_reservations(fleet, &after.fleet, hosts));
     moves.extend(reservation_moves(after, hosts, true));
     Moves { revision_index: fleet.index(), moves, suspended }
 }
@@ -120,17 +121,27 @@ pub(super) fn finish_drain(
         })
     };
     let mut moves = container_moves(fleet, &after.fleet, hosts, obstacle);
-    let last = Arc::clone(&after.fleet);
-    moves.extend(hosts.iter().flat_map(|host| fleet.reservations_on(*host)).filter_map(|held| {
-        let to = last.reservation(held.id).filter(|it| it.place != held.place)?.place.clone();
-        Some(Move {
-            subject: MoveSubject::Reservation(held.id),
-            from: held.place.host,
-            to: Ok(to),
-            blocker: None,
-        })
-    }));
+    moves.extend(moved_reservations(fleet, &after.fleet, hosts));
     moves
+}
+
+fn moved_reservations(
+    before: &Fleet,
+    after: &Fleet,
+    hosts: &[HostId],
+) -> impl Iterator<Item = Move> {
+    BTreeSet::from_iter(hosts)
+        .into_iter()
+        .flat_map(|host| before.reservations_on(*host))
+        .filter_map(|held| {
+            let to = after.reservation(held.id).filter(|it| it.place != held.place)?.place.clone();
+            Some(Move {
+                subject: MoveSubject::Reservation(held.id),
+                from: held.place.host,
+                to: Ok(to),
+                blocker: None,
+            })
+        })
 }
 
 /// Simulates the failovers from these hosts. Returns the clusters in which an operator would have to
@@ -160,6 +171,13 @@ pub(super) fn declare_dead(after: &mut Simulation<'_>, hosts: &[HostId]) {
             .map(|incident| CommandBody::DeclareDead { incident, proof: Proof::Operator }),
     );
     after.run_until(|_| false);
+    // A reservation that leaves can release the container VMs that rules bind to it.
+    let mut mover = Mover::default();
+    while hosts.iter().any(|host| after.fleet.reservations_on(*host).next().is_some())
+        && after.try_all(mover.plan_clearing(&after.fleet, after.fleet.time()))
+    {
+        after.run_until(|_| false);
+    }
 }
 
 /// The new placement of a container VM, if it has moved away from `from`.

@@ -8,7 +8,7 @@ use crate::mobility::{EvacuationStep, Mover, StoredObject, plan_evacuation};
 use berth_model::rolling::{HostStep, RollingState, RollingStep};
 use berth_model::{
     ClusterId, CommandBody, DatastoreId, EndpointId, Explanation, Filter, Host, HostFacts, HostId,
-    PlacementRefusal, Rejection, Victim,
+    PlacementRefusal, Rejection, Victim, VmState,
 };
 use berth_wire::planted::{self, Bug};
 use std::collections::BTreeSet;
@@ -173,9 +173,14 @@ impl Preview {
             after.command(command);
             after.finish_moves();
         }
-        self.moves.extend(after.fleet.containers_changed(&before).filter_map(|(id, _)| {
+        after.run_until(|_| false);
+        self.moves.extend(after.fleet.containers_changed(&before).filter_map(|(id, vm)| {
             let (from, _) = before.container(id)?.state.charged()?;
-            let to = Ok(arrival(&after.fleet, id, from)?);
+            let to = if let VmState::Waiting { refused: Some(why), .. } = &vm?.state {
+                Err(Box::new(why.clone()))
+            } else {
+                Ok(arrival(&after.fleet, id, from)?)
+            };
             Some(Move { subject: MoveSubject::ContainerVm(id), from, to, blocker: None })
         }));
     }

@@ -125,7 +125,7 @@ impl<'a> Simulation<'a> {
     }
 
     /// Returns whether any command has had an effect.
-    fn try_all(&mut self, all: impl IntoIterator<Item = CommandBody>) -> bool {
+    pub fn try_all(&mut self, all: impl IntoIterator<Item = CommandBody>) -> bool {
         let answers = all.into_iter().map(|it| self.apply(EndpointId::SYSTEM, it));
         answers.filter(|it| !matches!(it, Ok(Change::Nothing) | Err(_))).count() > 0
     }

@@ -143,7 +143,8 @@ impl<'a> Oracle<'a> {
     /// Returns the request for a container VM whose disks stay on their current datastores.
     pub fn request(&self, vm: &'a ContainerVm) -> Request<'a> {
         let mut mounted = vm.spec.mounted().into_keys().filter_map(|id| self.fleet.volume(id));
-        let has_data = mounted.any(|volume| volume.epoch > Epoch(0));
+        // A job can write to a volume that was never mounted.
+        let has_data = mounted.any(|volume| volume.epoch > Epoch(0) || volume.job.is_some());
         let delta = vm.datastore.filter(|_| !self.has_empty_delta(vm));
         Request {
             id: vm.id,

@@ -88,6 +88,8 @@ fn perform(cell: &mut Cell, operation: PlannedOperation) -> Result<bool, Violati
                 // A cold move of a volume takes the most reports.
                 (0..6).try_for_each(|_| super::super::nodes::report(cell))?;
             }
+            cell.is_mover_paused = true;
+            cell.settle()?;
             return Ok(true);
         }
     };

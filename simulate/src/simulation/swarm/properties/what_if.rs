@@ -77,8 +77,8 @@ pub fn protection(cell: &mut Cell) -> Result<(), Violation> {
     Ok(())
 }
 
-/// A loss can unblock the move of a reservation, which takes capacity like a migration. The reservations
-/// of the `lost` hosts must take none from their container VMs.
+/// A loss can unblock the move of a reservation, which takes capacity like a migration.
+/// The reservations of the `lost` hosts must take none from their container VMs.
 fn has_moved_reservations(cell: &Cell, before: &Fleet, lost: &[HostId]) -> bool {
     before
         .reservations()
