@@ -8,7 +8,7 @@ import openapiTypes, { astToString } from "openapi-typescript";
 /** Schemas that the console uses directly. The schemas they reference are added automatically. */
 const SCHEMAS = `AdviceView AvailabilityView CallerView CellPlanView ClusterView ContainerVmView DatastoreView EndpointNetworkView
   EndpointView EventPageView HostDrainView HostView ImageView IncidentView LogLineView MapHostView MigrationsView
-  OverviewView PlacementReasonsView PodView ProblemView ProtectionView PullProgressView ReplicasView RisksView RollingView RuleView SampleView
+  OverviewView PlacementReasonsView PodView PreviewRequest PreviewView ProblemView ProtectionView PullProgressView ReplicasView RisksView RollingView RuleView SampleView
   ServiceView TaskView VolumeView WhatIfView`;
 
 /** @param {string} file @param {string} content */

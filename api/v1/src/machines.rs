@@ -37,7 +37,12 @@ impl Schedulers {
     /// Only the leader knows the status of the replicas.
     pub async fn group(api: &Api) -> Option<ReplicasView> {
         api.scheduler.replica().leader?;
-        Some(replicas::view(&api.scheduler.group().await)).filter(|it| it.leader.is_some())
+        // If the leader does not answer, the view is local and has no status.
+        let is_answered = |it: &ReplicasView| {
+            it.items.len() == 1 || it.items.iter().any(|it| it.running.is_some())
+        };
+        Some(replicas::view(&api.scheduler.group().await))
+            .filter(|it| it.leader.is_some() && is_answered(it))
     }
 
     /// Whether a majority would be left if one more scheduler failed.

@@ -166,11 +166,9 @@ fn rows(remaining: &DrainView) -> Vec<Vec<String>> {
             "delete it with `berth replaced-disk delete`, or let it expire",
         ),
         None => match path.strip_prefix("placement/") {
-            Some(id) => row(
-                "placement",
-                &id.to_owned(),
-                "release it, or choose a target that its host reaches",
-            ),
+            Some(id) => {
+                row("placement", &id.to_owned(), "release it, or see the reason with --dry-run")
+            }
             None => row("files", path, "the files belong to no known volume"),
         },
     });

@@ -67,10 +67,16 @@ pub(super) async fn plan(
     let (task, _) = tasks::plan(context, &view, &template, names).await?;
     draft.warnings.extend(task.warnings);
     draft.spec.template = Arc::new(template);
-    if let Some(service) = current {
-        check_growth(&view.fleet, service, &draft.spec, &task.new.spec).map_err(|old| OperationError::conflict(format!(
-"the update would stop task {}, and admission control would refuse its larger replacement; \
-             add capacity, or use the update order start-first, which waits for it", old.name)))?;
+    if let Some(service) = current.cloned() {
+        let (fleet, spec, task) = (view.fleet, draft.spec.clone(), task.new.spec);
+        let refused =
+            move || Some(check_growth(&fleet, &service, &spec, &task).err()?.name.clone());
+        if let Ok(Some(name)) = tokio::task::spawn_blocking(refused).await {
+            return Err(OperationError::conflict(format!(
+                "the update would stop task {name}, and admission control would refuse its larger \
+                 replacement; add capacity, or use the update order start-first, which waits for it"
+            )));
+        }
     }
     Ok(planned(id, draft, false))
 }

@@ -105,11 +105,7 @@ fn cell(fleet: &Fleet, schedulers: &Schedulers) -> Vec<AttentionView> {
                 .to_owned(),
         ),
         Some(group) => {
-            for down in group
-                .items
-                .iter()
-                .filter(|it| Some(it.id) != group.leader && it.running != Some(true))
-            {
+            for down in group.items.iter().filter(|member| member.running == Some(false)) {
                 report(false, format!("scheduler {} is unreachable", down.id));
             }
         }

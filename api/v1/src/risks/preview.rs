@@ -20,20 +20,22 @@ pub async fn preview_operation(call: Call) -> Result<HttpResponse, Problem> {
 
     super::assessor::check_known(&fleet)?;
     call.unless_client_leaves(async {
-        let (permit, waiting) = (call.api.query_permit().await?, Arc::new(()));
+        let (permit, waiting) = (Arc::new(call.api.query_permit().await?), Arc::new(()));
         let client = Arc::downgrade(&waiting);
         let is_cancelled = move || client.strong_count() == 0;
-        let (operation, obstacles) = if let PreviewRequest::DatastoreDrain { datastore, options } =
-            request
-        {
-            let (fleet, is_cancelled) = (Arc::clone(&fleet), is_cancelled.clone());
-            let drain =
-                in_background(move || Rehearsal::of(&fleet, &datastore, options, &is_cancelled))
-                    .await??;
-            (PlannedOperation::Steps(drain.commands), drain.obstacles)
-        } else {
-            (operation(&call, &fleet, request).await?, Vec::new())
-        };
+        let (operation, obstacles) =
+            if let PreviewRequest::DatastoreDrain { datastore, options } = request {
+                let (permit, fleet, is_cancelled) =
+                    (Arc::clone(&permit), Arc::clone(&fleet), is_cancelled.clone());
+                let drain = in_background(move || {
+                    let _permit = permit;
+                    Rehearsal::of(&fleet, &datastore, options, &is_cancelled)
+                })
+                .await??;
+                (PlannedOperation::Steps(drain.commands), drain.obstacles)
+            } else {
+                (operation(&call, &fleet, request).await?, Vec::new())
+            };
         let view = in_background(move || {
             let _permit = permit;
             whatif::preview(&fleet, operation, &is_cancelled).map(|it| view(&fleet, it, obstacles))

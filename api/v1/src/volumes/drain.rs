@@ -124,7 +124,7 @@ async fn begin(call: Call) -> Result<HttpResponse, Problem> {
     images::copy(&call, from, to).await;
     let readers = images::readers(api, &newest(api), from).await;
     let stay = deltas::start_moves(&call, &write, (from, to), &readers).await?;
-    for held in fleet.reservations_at(from) {
+    for held in newest(api).reservations_at(from) {
         let step = format!("move {}", held.id);
         if let Ok(command) = reservation_move(&newest(api), held, (from, to))
             && let Err(problem) = write.submit(api, EndpointId::SYSTEM, &step, command).await
@@ -161,8 +161,11 @@ fn reservation_move(
     held: &Reservation,
     (from, to): (DatastoreId, Option<DatastoreId>),
 ) -> Result<CommandBody, String> {
-    let (datastore, mut to) =
-        (deltas::destination(fleet, (from, to), held.wish.demand.disk)?, held.place.clone());
+    let demand = &held.wish.demand;
+    let extra = held.place.disks.iter().zip(&demand.disks).map(|(at, disk)| (*at, disk.size));
+    let all = extra.chain(held.place.delta.map(|at| (at, demand.disk)));
+    let size = all.filter(|(at, _)| *at == from).fold(Bytes::ZERO, |sum, (_, size)| sum + size);
+    let (datastore, mut to) = (deltas::destination(fleet, (from, to), size)?, held.place.clone());
     to.delta
         .iter_mut()
         .chain(&mut to.disks)

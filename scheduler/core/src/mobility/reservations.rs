@@ -3,22 +3,37 @@
 use super::{SEARCHES_MAX, later};
 use crate::fleet::Fleet;
 use crate::placement::{Guides, PlacementQuery, scan};
+use berth_model::availability::Incident;
 use berth_model::protection::ProtectionCommand;
-use berth_model::{CommandBody, HostId, Reservation, ReservationId, Timestamp, Victim, VmState};
+use berth_model::{CommandBody, Host, Reservation, ReservationId, Timestamp, Victim, VmState};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Time for which reservations wait for container VMs that do not leave, and before a search is repeated.
 const WAIT_MS: u64 = 10_000;
+/// Maximum time for which reservations wait for a failover, which can be stuck.
+const FAILOVER_WAIT_MS: u64 = 900_000;
 
 #[derive(Debug, Default)]
 pub(super) struct ReservationMover {
     searched_at: BTreeMap<ReservationId, Timestamp>,
+    /// The last time at which a failover was under way.
+    restarting_at: Option<Timestamp>,
 }
 
 impl ReservationMover {
     pub fn plan(&mut self, fleet: &Fleet, now: Timestamp) -> Vec<CommandBody> {
+        if fleet.reservations().next().is_none() {
+            return Vec::new();
+        }
         self.searched_at
             .retain(|id, _| fleet.reservation(*id).is_some_and(|it| fleet.is_to_move(it)));
+        if is_restarting(fleet, now) {
+            self.restarting_at = Some(now);
+        }
+        // A failover can pause between two plans, as in a preemption.
+        if self.restarting_at.is_some_and(|at| now < later(at, WAIT_MS)) {
+            return Vec::new();
+        }
         let cluster_of = |id| fleet.host(id).map(|host| host.cluster);
         let mut busy = BTreeSet::new();
         for (host, drain) in fleet.drains() {
@@ -33,15 +48,7 @@ impl ReservationMover {
                 busy.insert(cluster_of(host));
             }
         }
-        let has_any = |host: &HostId| fleet.reservations_on(*host).next().is_some();
-        let mut dead: Vec<_> = fleet
-            .silences()
-            .map(|it| it.host)
-            .filter(|host| has_any(host) && fleet.is_failing_over(*host))
-            .collect();
-        if !dead.is_empty() && is_restarting(fleet) {
-            dead.clear();
-        }
+        let dead = fleet.silences().map(|it| it.host).filter(|host| fleet.is_failing_over(*host));
         let hosts = fleet
             .drains()
             .map(|(host, _)| host)
@@ -74,12 +81,22 @@ impl ReservationMover {
     }
 }
 
-/// Whether a container VM of a dead host may still take a host.
-fn is_restarting(fleet: &Fleet) -> bool {
-    fleet.silences().any(|it| fleet.is_failing_over(it.host) && fleet.to_fence(it).next().is_some())
-        || fleet
-            .recovering()
-            .any(|vm| !matches!(vm.state, VmState::Waiting { refused: Some(_), .. }))
+/// Whether a container VM of a recently lost host may still take a host.
+fn is_restarting(fleet: &Fleet, now: Timestamp) -> bool {
+    let is_recent = |it: &Incident| now < later(it.began, FAILOVER_WAIT_MS);
+    let is_preempting = || {
+        fleet
+            .displaced()
+            .filter_map(|id| fleet.host(fleet.container(id)?.state.charged()?.0))
+            .any(Host::is_connected)
+    };
+    let mut lost = fleet
+        .recovering()
+        .filter(|vm| fleet.casualty(vm.id).is_some_and(|(it, _)| is_recent(it)))
+        .peekable();
+    lost.peek().is_some() && is_preempting()
+        || lost.any(|vm| !matches!(vm.state, VmState::Waiting { refused: Some(_), .. }))
+        || fleet.silences().any(|it| is_recent(it) && fleet.to_fence(it).next().is_some())
 }
 
 /// Like a container VM, a reservation leaves its cluster only if the whole cluster is drained.

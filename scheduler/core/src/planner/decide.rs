@@ -132,9 +132,9 @@ impl Planner {
         &mut self,
         vm: &ContainerVm,
         query: &PlacementQuery<'_>,
-        draft: &DraftPlan,
+        draft: &mut DraftPlan,
     ) -> Option<(Decision, Ticket)> {
-        let (index, fleet) = (self.index.as_mut()?, &draft.fleet);
+        let (index, fleet) = (self.index.as_mut()?, &Arc::clone(&draft.fleet));
         let datastore = match vm.datastore {
             None => index.decide_datastore(query),
             Some(current) if !fleet.has_unused_delta(vm) || fleet.is_reached_by_all(current) => {
@@ -143,7 +143,13 @@ impl Planner {
             // This plan already refused an equivalent container VM, so another search for a
             // datastore would fail too.
             Some(_) if draft.explained.contains_key(&class_of(fleet, vm)) => None,
-            Some(_) => index.decide_other_datastore(query, vm),
+            Some(current) => match index.best_datastore(None, query, vm)? {
+                // Admission control misses the open decisions in the index's projection.
+                same if same == current => index
+                    .best_datastore(Some(draft.ahead(&self.open)), query, vm)
+                    .filter(|it| *it != current),
+                other => Some(other),
+            },
         }?;
         Some((Decision::Datastore(datastore), index.take_datastore(query, datastore)))
     }
@@ -154,8 +160,7 @@ impl Planner {
         query: &PlacementQuery<'_>,
         draft: &DraftPlan,
     ) -> Option<(Decision, Ticket)> {
-        // An unconfirmed container VM may have been removed since the backup, so nothing is stopped for it.
-        let may_preempt = vm.datastore.is_some() && !vm.extension.unconfirmed();
+        let may_preempt = vm.datastore.is_some() && draft.fleet.may_preempt(vm);
         let index = self.index.as_mut().filter(|_| may_preempt)?;
         let (place, victims) = index.displace(query).filter(|(place, _)| {
             self.preemptions.may_begin(place.host) && !draft.displaces_on(place.host)

@@ -6,7 +6,7 @@ use crate::fleet::Fleet;
 use crate::placement::{PlacementIndex, PlacementQuery};
 use berth_model::protection::Admitted;
 use berth_model::service::{Service, ServiceSpec, UpdateOrder};
-use berth_model::{Admission, ContainerSpec, ContainerVm, Victim};
+use berth_model::{Admission, ContainerSpec, ContainerVm, Demand, Victim};
 use std::sync::Arc;
 
 /// Maximum number of replacements that are tried.
@@ -38,9 +38,11 @@ pub fn check_growth<'a>(
     // The rules of the new template do not exist yet.
     let keeps_rules = spec.template.placement == service.spec.template.placement;
     for old in smaller {
+        // Each slot can have volumes of its own.
+        let demand = Demand { disks: old.spec.demand.disks.clone(), ..task.demand.clone() };
         let labels = if keeps_rules { old.labels() } else { &task.labels };
-        let query = PlacementQuery::run(old.endpoint(), &task.demand, labels, None)
-            .with_id(old.id.as_bytes());
+        let query =
+            PlacementQuery::run(old.endpoint(), &demand, labels, None).with_id(old.id.as_bytes());
         let Some(place) = index.decide(&query) else {
             return index
                 .decide(&PlacementQuery { recovers: true, ..query })

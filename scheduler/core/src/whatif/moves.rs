@@ -3,7 +3,7 @@
 
 use super::simulation::{Simulation, placement_of};
 use crate::fleet::Fleet;
-use crate::mobility::{Leaving, Mover, drain_status};
+use crate::mobility::{Leaving, drain_status};
 use crate::placement::{PlacementIndex, PlacementQuery, explain};
 use berth_model::availability::{FailoverBlocker, Proof};
 use berth_model::mobility::MigrationBlocker;
@@ -171,13 +171,7 @@ pub(super) fn declare_dead(after: &mut Simulation<'_>, hosts: &[HostId]) {
             .map(|incident| CommandBody::DeclareDead { incident, proof: Proof::Operator }),
     );
     after.run_until(|_| false);
-    // A reservation that leaves can release the container VMs that rules bind to it.
-    let mut mover = Mover::default();
-    while hosts.iter().any(|host| after.fleet.reservations_on(*host).next().is_some())
-        && after.try_all(mover.plan_clearing(&after.fleet, after.fleet.time()))
-    {
-        after.run_until(|_| false);
-    }
+    after.move_reservations(hosts);
 }
 
 /// The new placement of a container VM, if it has moved away from `from`.

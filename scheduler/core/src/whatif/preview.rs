@@ -169,8 +169,10 @@ impl Preview {
     fn step_through(&mut self, after: &mut Simulation<'_>, commands: Vec<CommandBody>) {
         let before = Arc::clone(&after.fleet);
         after.finish_moves();
-        for command in commands {
-            after.command(command);
+        let is_cancelled = after.is_cancelled;
+        for command in commands.into_iter().take_while(|_| !is_cancelled()) {
+            self.obstacles
+                .extend(after.apply(EndpointId::SYSTEM, command).err().map(|why| why.to_string()));
             after.finish_moves();
         }
         after.run_until(|_| false);

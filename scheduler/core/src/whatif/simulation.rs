@@ -125,7 +125,7 @@ impl<'a> Simulation<'a> {
     }
 
     /// Returns whether any command has had an effect.
-    pub fn try_all(&mut self, all: impl IntoIterator<Item = CommandBody>) -> bool {
+    fn try_all(&mut self, all: impl IntoIterator<Item = CommandBody>) -> bool {
         let answers = all.into_iter().map(|it| self.apply(EndpointId::SYSTEM, it));
         answers.filter(|it| !matches!(it, Ok(Change::Nothing) | Err(_))).count() > 0
     }
@@ -219,6 +219,18 @@ impl<'a> Simulation<'a> {
             }
             has_paused = !is_busy;
             now.0 += if has_paused { PAUSE_MS } else { 0 };
+        }
+    }
+
+    /// Moves the reservations off dead hosts. That can release the container VMs that rules bind to them.
+    pub fn move_reservations(&mut self, hosts: &[HostId]) {
+        let (mut mover, mut now) = (Mover::default(), self.time);
+        while hosts.iter().any(|host| self.fleet.reservations_on(*host).next().is_some()) {
+            now.0 += PAUSE_MS;
+            if !self.try_all(mover.plan_clearing(&self.fleet, now)) {
+                return;
+            }
+            self.run_until(|_| false);
         }
     }
 

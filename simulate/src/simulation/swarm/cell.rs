@@ -179,11 +179,13 @@ impl Cell {
             host_groups::run_tool(self)?;
             let steps = self.mover.plan_rolling(&self.fleet, Timestamp(self.now));
             host_groups::advance(self, steps)?;
-            for command in self.mover.plan_clearing(&self.fleet, Timestamp(self.now)) {
-                let rejected =
-                    |why| format!("agreement: apply rejects a step that clears a host: {why}");
-                self.apply(command)?.map_err(rejected)?;
-            }
+        }
+        for command in self.mover.plan_clearing(&self.fleet, Timestamp(self.now)) {
+            let rejected =
+                |why| format!("agreement: apply rejects a step that clears a host: {why}");
+            self.apply(command)?.map_err(rejected)?;
+        }
+        if !self.is_mover_paused {
             let moves =
                 self.mover.plan_storage(&self.fleet, &Usage::default(), Timestamp(self.now));
             host_groups::balance_storage(self, moves)?;

@@ -46,7 +46,20 @@ fn swarm_seeds_pass_and_cover_every_pair_of_placement_features() {
 
 #[test]
 fn seeds_that_found_rare_bugs_pass() {
-    for seed in [275, 935, 1054, 2267, 7_895_895, 10_358_091, 786_070_502] {
+    for seed in [
+        275,
+        336,
+        477,
+        889,
+        935,
+        1054,
+        2267,
+        7_895_895,
+        10_358_091,
+        292_899_921,
+        292_901_370,
+        786_070_502,
+    ] {
         assert_eq!(run(Options { seed, steps: STEPS }, Trace::default()).report.reason, None);
     }
 }

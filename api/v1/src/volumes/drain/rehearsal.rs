@@ -53,7 +53,11 @@ impl Rehearsal {
         is_cancelled: &dyn Fn() -> bool,
     ) {
         let fleet = Arc::clone(&self.fleet);
-        for volume in to_move(&fleet, from).into_iter().filter_map(|id| fleet.volume(id)) {
+        for volume in to_move(&fleet, from)
+            .into_iter()
+            .filter_map(|id| fleet.volume(id))
+            .take_while(|_| !is_cancelled())
+        {
             let start = |to| CommandBody::StartVolumeJob {
                 id: volume.id,
                 work: Box::new(VolumeWork::Move { to }),

@@ -120,6 +120,14 @@ impl Fleet {
         }
     }
 
+    /// Nothing is stopped for a container VM that may have been removed since the backup. System VMs have no
+    /// mark for that, so only a start in the restored cell confirms them.
+    pub(crate) fn may_preempt(&self, vm: &ContainerVm) -> bool {
+        let is_current =
+            self.is_newer_than_restore(&vm.meta) || vm.epoch >= self.incarnation.first_epoch();
+        !vm.extension.unconfirmed() && (is_current || !vm.is_system_vm())
+    }
+
     /// Whether berth may start the container VM without a client's request.
     pub(in crate::fleet) fn may_resume(&self, vm: &ContainerVm) -> bool {
         if !vm.extension.unconfirmed() {

@@ -64,9 +64,21 @@ impl PlacementIndex {
         query: &PlacementQuery<'_>,
         vm: &ContainerVm,
     ) -> Option<DatastoreId> {
+        self.best_datastore(None, query, vm).filter(|datastore| vm.datastore != Some(*datastore))
+    }
+
+    /// Like [`Self::decide_other_datastore`], but may choose the current one. Scans `exact` instead of the projection.
+    pub(crate) fn best_datastore(
+        &mut self,
+        exact: Option<&crate::fleet::Fleet>,
+        query: &PlacementQuery<'_>,
+        vm: &ContainerVm,
+    ) -> Option<DatastoreId> {
         self.refresh();
         let reservation = Vec::from_iter(query.instead_of.map(Victim::Reservation));
-        let freed = self.projected().without(&reservation).without_delta(vm);
+        let freed = exact
+            .map_or_else(|| self.projected().without(&reservation), |it| it.without(&reservation))
+            .without_delta(vm);
         let query = PlacementQuery { delta: Delta::Anywhere, instead_of: None, ..*query };
         let decide =
             |within| scan::decide(&freed, &self.guides, &PlacementQuery { within, ..query });
@@ -75,7 +87,7 @@ impl PlacementIndex {
             .and_then(|home| decide(Some(home)))
             .or_else(|| decide(None))
             .or_else(|| scan::decide_last_resort(&freed, &query))?;
-        place.delta.filter(|datastore| vm.datastore != Some(*datastore))
+        place.delta
     }
 
     /// Like `decide`, but only among the hosts that `wanted` accepts. Uses the full scan, so it

@@ -27,11 +27,15 @@ pub fn capacity(cell: &mut Cell) -> Result<(), Violation> {
     }
     let Some(loss) = predicted.after_loss else { return Ok(()) };
     let lost: Vec<_> = cell.fleet.placed_on(loss.host).map(|vm| vm.id).collect();
+    let before = Arc::clone(&cell.fleet);
     cell.is_mover_paused = true;
     nodes::power_off(cell, loss.host);
     nodes::detect(cell)?;
     operator::allow_failovers(cell)?;
     cell.settle()?;
+    if super::what_if::has_moved_reservations(cell, &before, &[loss.host]) {
+        return Ok(());
+    }
     let down = lost.iter().filter(|id| cell.host_of(**id).is_none_or(|it| it == loss.host)).count();
     if down as u64 != loss.homeless {
         return Err(format!("prediction: capacity leaves {} VMs down, not {down}", loss.homeless));

@@ -3,7 +3,7 @@
 use super::super::Violation;
 use super::super::cell::Cell;
 use super::outcomes::runs;
-use super::what_if::is_disturbed;
+use super::what_if::{has_moved_reservations, is_disturbed};
 use berth_model::rolling::{RollingOptions, RollingStep};
 use berth_model::{CommandBody, ContainerId, EndpointId, Timestamp};
 use berth_scheduler::Fleet;
@@ -90,7 +90,7 @@ fn perform(cell: &mut Cell, operation: PlannedOperation) -> Result<bool, Violati
             }
             cell.is_mover_paused = true;
             cell.settle()?;
-            return Ok(true);
+            return Ok(!has_moved_reservations(cell, &before, &[]));
         }
     };
     cell.require(EndpointId::SYSTEM, command)?;

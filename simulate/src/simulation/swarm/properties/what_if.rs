@@ -79,7 +79,7 @@ pub fn protection(cell: &mut Cell) -> Result<(), Violation> {
 
 /// A loss can unblock the move of a reservation, which takes capacity like a migration.
 /// The reservations of the `lost` hosts must take none from their container VMs.
-fn has_moved_reservations(cell: &Cell, before: &Fleet, lost: &[HostId]) -> bool {
+pub fn has_moved_reservations(cell: &Cell, before: &Fleet, lost: &[HostId]) -> bool {
     before
         .reservations()
         .filter(|it| !lost.contains(&it.place.host))

@@ -54,7 +54,11 @@ impl Fleet {
     pub(in crate::fleet) fn open_incident(&mut self, at: ApplyContext, host: HostId) {
         self.end_datastore_loss(at, host, Milestone::FellSilent);
         let timeline = vec![(at.time, Milestone::Found(Finding::Suspect))];
-        if let Some(cluster) = self.begin_incident(at, host, Finding::Suspect, timeline) {
+        // A planned power-off must not engage a brake that an operator has just released.
+        let is_planned = self.has_safeguards() && self.host(host).is_some_and(|it| it.maintenance);
+        if let Some(cluster) = self.begin_incident(at, host, Finding::Suspect, timeline)
+            && !is_planned
+        {
             self.consider_braking(at, cluster);
         }
     }

@@ -262,6 +262,19 @@ fn losing_two_of_three_hosts_blocks_failover_until_circuit_breaker_is_reset() {
 }
 
 #[test]
+fn host_in_maintenance_does_not_engage_released_brake() {
+    let mut cell = Cell::guarded(4);
+    cell.raise_level(berth_model::FeatureLevel::NEWEST);
+    cell.apply(CommandBody::SetMaintenance { host: host_id(3), maintenance: true }).unwrap();
+    cell.silence(1);
+    cell.silence(2);
+    assert!(cell.fleet.is_braked(CLUSTER));
+    cell.apply(CommandBody::ReleaseBrake { cluster: CLUSTER }).unwrap();
+    cell.silence(3);
+    assert!(!cell.fleet.is_braked(CLUSTER));
+}
+
+#[test]
 fn circuit_breaker_counts_failures_within_a_minute_and_resets_when_host_returns() {
     let check = |hosts, lost, apart_ms| {
         let mut cell = Cell::guarded(hosts);
