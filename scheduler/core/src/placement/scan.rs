@@ -45,6 +45,7 @@ pub fn decide_among(
 
 /// Chooses one of the failover hosts that the other searches leave free.
 pub(crate) fn decide_last_resort(fleet: &Fleet, query: &PlacementQuery<'_>) -> Option<Placement> {
+    let fleet = &fleet.without(&Vec::from_iter(query.instead_of.map(Victim::Reservation)));
     best_of(fleet, &Guides::default(), query, |host| fleet.is_reserved_for_failover(host))
 }
 

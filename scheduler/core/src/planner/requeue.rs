@@ -147,7 +147,8 @@ impl RequeueTriggers {
     /// any of them has a higher priority and so could preempt that VM.
     pub fn note_victim(&mut self, priority: i16) {
         if Some(priority) < self.highest_priority {
-            self.mark(ChangeKinds::HOSTS);
+            // A preemption also frees quota.
+            self.mark(ChangeKinds::HOSTS.and(ChangeKinds::QUOTA));
         }
     }
 

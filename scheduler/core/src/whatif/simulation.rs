@@ -168,6 +168,11 @@ impl<'a> Simulation<'a> {
         true
     }
 
+    /// Runs the planner until it is idle, because a plan takes far less time than a start.
+    fn plan_all(&mut self) -> bool {
+        (0..STEPS_MAX).take_while(|_| self.plan()).count() > 0
+    }
+
     /// Runs the nodes and the planner until `is_done` returns true or there is no more progress.
     pub fn run_until(&mut self, is_done: impl Fn(&Fleet) -> bool) {
         for step in 0..STEPS_MAX {
@@ -179,7 +184,7 @@ impl<'a> Simulation<'a> {
                 | self.report()
                 | self.reconcile_file_servers(false)
                 | self.finish_copies(&Arc::clone(&self.fleet))
-                | self.plan();
+                | self.plan_all();
             if !(is_busy || self.await_restart() || self.reconcile_file_servers(true)) {
                 return;
             }
@@ -203,7 +208,7 @@ impl<'a> Simulation<'a> {
             is_busy |= self.reconcile_file_servers(has_paused)
                 | self.evacuate(now)
                 | self.finish_copies(&earlier)
-                | self.plan();
+                | self.plan_all();
             for proposal in mover.plan_drains(&self.fleet, now) {
                 self.changed.extend(proposal.moves.iter().map(|one| one.container));
                 is_busy |= self.apply(EndpointId::SYSTEM, proposal.command()).is_ok();

@@ -56,6 +56,8 @@ pub struct Cell {
     pub backups: Vec<Arc<Fleet>>,
     /// A restored cell adopts what runs, whatever its limits and rules say. So its commands are not checked.
     is_restored: bool,
+    /// Whether the planner is far faster than the nodes, as predictions assume. Otherwise a tick has one plan.
+    plans_until_idle: bool,
     planner: Planner,
     mover: Mover,
     /// Plans that are proposed but not yet committed.
@@ -81,6 +83,7 @@ impl Cell {
             is_mover_paused: false,
             backups: Vec::new(),
             is_restored: false,
+            plans_until_idle: false,
             planner: Planner::default(),
             mover: Mover::default(),
             plans: Vec::new(),
@@ -103,6 +106,7 @@ impl Cell {
             mover: Mover::default(),
             plans: Vec::new(),
             log: Rc::clone(&self.log),
+            plans_until_idle: true,
             ..*self
         }
     }
@@ -173,7 +177,15 @@ impl Cell {
         self.expire()?;
         nodes::report(self)?;
         services::control(self)?;
-        self.plan()?;
+
+        for _ in 0..BUSY_TICKS_MAX {
+            let index = self.fleet.index();
+            self.plan()?;
+            let has_more = self.planner.queued() > 0 && self.fleet.unplaced_count() > 0;
+            if !self.plans_until_idle || self.fleet.index() == index && !has_more {
+                break;
+            }
+        }
         if !self.is_mover_paused {
             self.migrate()?;
             host_groups::run_tool(self)?;

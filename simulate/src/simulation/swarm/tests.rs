@@ -58,6 +58,8 @@ fn seeds_that_found_rare_bugs_pass() {
         10_358_091,
         292_899_921,
         292_901_370,
+        293_004_348,
+        293_007_777,
         786_070_502,
     ] {
         assert_eq!(run(Options { seed, steps: STEPS }, Trace::default()).report.reason, None);

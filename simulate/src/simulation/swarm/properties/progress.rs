@@ -136,11 +136,15 @@ fn can_preempt<'a>(
     request: &Request<'a>,
     host: &'a Host,
 ) -> bool {
+    let serves_files = |vm: &ContainerVm| {
+        let mut users = vm.spec.exported_volumes().flat_map(|(id, _)| fleet.volume_users(id));
+        users.any(|it| it.id != vm.id && it.state.charged().is_some())
+    };
     let is_protected = |victim: &Victim| match victim {
         // The planner considers only as many ready tasks as their service can spare.
-        Victim::ContainerVm(id) => {
-            fleet.container(*id).is_some_and(|vm| vm.is_system_vm() || is_ready(fleet, vm))
-        }
+        Victim::ContainerVm(id) => fleet
+            .container(*id)
+            .is_some_and(|vm| vm.is_system_vm() || serves_files(vm) || is_ready(fleet, vm)),
         Victim::Reservation(_) => false,
     };
     fleet.cluster(host.cluster).is_some_and(|cluster| cluster.policy.preemption)

@@ -23,6 +23,11 @@ pub fn restore_older_backup(cell: &mut Cell, backup: &Fleet) -> Result<(), Viola
     let hosts: Vec<&Host> = truth.hosts().filter(is_up).collect();
     for host in &hosts {
         let facts = nodes::reported_facts(host);
+        // A backup without hosts has no roll call, so the operator creates the newer clusters.
+        if backup.hosts().len() == 0 && cell.fleet.cluster_named(&facts.cluster).is_none() {
+            let (id, name, policy) = (host.cluster, facts.cluster.clone(), Default::default());
+            cell.require(EndpointId::SYSTEM, CommandBody::CreateCluster { id, name, policy })?;
+        }
         cell.require(EndpointId::SYSTEM, CommandBody::HostSeen { host: host.id, facts })?;
     }
     for host in &hosts {
