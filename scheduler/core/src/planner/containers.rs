@@ -2,7 +2,7 @@
 //!
 //! Guarantees: each plan is exact, because its decisions are made on the fleet as it will be after
 //! earlier decisions and open plans are applied. The order is by priority, then round robin between
-//! endpoints, then by age. The container VMs of lost hosts count as one endpoint.
+//! endpoints, then by age. Within a priority, the container VMs of lost hosts go first, by age.
 //! Container VMs that must share a host are decided together. A container
 //! VM that uses file servers gets a host only after they do. Refused container VMs are retried only
 //! after a relevant change, one per class at a time. A refusal is proposed only if it differs from
@@ -330,7 +330,8 @@ impl Planner {
                 fleet.is_recovering(vm.id) || fleet.shut_down_on(vm).is_some()
             });
         let lane = if has_lost_host { EndpointId::SYSTEM } else { vm.endpoint() };
-        self.queue.push(priority, lane, order_of(vm), waiting)
+        let level = priority.saturating_mul(2).saturating_add(has_lost_host.into());
+        self.queue.push(level, lane, order_of(vm), waiting)
     }
 
     fn unpark(&mut self, id: ContainerId) {
