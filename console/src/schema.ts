@@ -115,6 +115,10 @@ export interface components {
             moves: components["schemas"]["PlannedMoveView"][];
             revision: components["schemas"]["OpaqueRevision"];
         };
+        ClusterDrainRequest: {
+            move_pinned?: boolean;
+            to_cluster?: string | null;
+        };
         ClusterSummaryView: {
             allocatable: components["schemas"]["ResourcesView"];
             allocated: components["schemas"]["ResourcesView"];
@@ -324,6 +328,12 @@ export interface components {
             write_bytes_per_second?: number | null;
             writes_per_second?: number | null;
         };
+        DiskMoveView: {
+            from: string;
+            kind: string;
+            name: string;
+            to: string;
+        };
         DiskPlaceView: {
             datastore: string;
             name: string;
@@ -339,6 +349,9 @@ export interface components {
         DomainView: {
             level: string;
             name: string;
+        };
+        DrainRequest: {
+            to?: string | null;
         };
         EndpointNetworkView: {
             cell: string;
@@ -628,6 +641,13 @@ export interface components {
             role: components["schemas"]["MemberRole"];
             running?: boolean | null;
         };
+        MigrationRequest: {
+            allow_cold?: boolean;
+            cold?: boolean;
+            datastore?: string | null;
+            to?: string | null;
+            to_cluster?: string | null;
+        };
         MigrationView: {
             began_at_ms: number;
             cause: components["schemas"]["Cause"];
@@ -779,6 +799,42 @@ export interface components {
             port: number;
             protocol?: components["schemas"]["PortProtocol"] | null;
         };
+        PreviewRequest: {
+            hosts: string[];
+            kind: "drain";
+        } | {
+            host: string;
+            kind: "shutdown";
+            options: components["schemas"]["ShutdownRequest"];
+        } | {
+            cluster: string;
+            kind: "cluster-drain";
+            options: components["schemas"]["ClusterDrainRequest"];
+        } | {
+            cluster: string;
+            kind: "rolling-maintenance";
+            options: components["schemas"]["RollingRequest"];
+        } | {
+            cluster?: string | null;
+            kind: "balance";
+        } | {
+            hosts: string[];
+            kind: "maintenance";
+        } | {
+            datastore: string;
+            kind: "datastore-drain";
+            options: components["schemas"]["DrainRequest"];
+        } | {
+            container: string;
+            kind: "migration";
+            options: components["schemas"]["MigrationRequest"];
+        };
+        PreviewView: {
+            disks: components["schemas"]["DiskMoveView"][];
+            moves: components["schemas"]["MoveView"][];
+            obstacles: string[];
+            risks: components["schemas"]["RiskView"][];
+        };
         ProblemView: {
             at?: string | null;
             code: string;
@@ -869,6 +925,14 @@ export interface components {
             reason?: string | null;
             since_ms: number;
             worker?: string | null;
+        };
+        RollingRequest: {
+            from?: string | null;
+            hosts?: string[];
+            parallel?: number | null;
+            settle_seconds?: number | null;
+            timeout_seconds?: number | null;
+            use_failover_capacity?: boolean;
         };
         RollingState: "running" | "done" | "cancelled" | "paused" | "stopped";
         RollingView: {
@@ -1039,6 +1103,10 @@ export interface components {
             warnings?: string[];
         };
         ShutdownPolicy: "conditional" | "freeze" | "failover" | "migrate";
+        ShutdownRequest: {
+            policy?: components["schemas"]["ShutdownPolicy"] | null;
+            reboot?: boolean;
+        };
         StateView: {
             phase: "pending";
             refused?: components["schemas"]["ExplanationView"] | null;

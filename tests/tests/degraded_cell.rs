@@ -25,7 +25,7 @@ fn cli_works_and_reports_problems_on_degraded_cell() {
 
 fn check_previews(cell: &Cell) {
     claim("maintenance and disk moves warn before they lower protection");
-    berth(cell, "run -d --name web -m 64m --host h1 busybox forever");
+    berth(cell, "run -d --name web -m 64m --host h1 --datastore shared busybox forever");
     berth(cell, "unpin web");
     assert!(berth(cell, "maintenance h2 --dry-run").contains("cannot fail over"));
     berth(cell, "stop web");
@@ -44,7 +44,10 @@ fn check_previews(cell: &Cell) {
     berth(cell, "datastore maintenance shared --off");
 
     claim("a datastore drain moves a reservation");
-    berth(cell, "place --reserve -m 64m --disk 1g --host h1");
+    berth(cell, "maintenance h2");
+    berth(cell, "place --reserve -m 64m --disk 1g");
+    berth(cell, "maintenance h2 --off");
+    assert!(berth(cell, "get placements -o json").contains("\"shared\""));
     berth(cell, "datastore drain shared --to h1-local");
     let held = berth(cell, "get placements -o json");
     assert!(held.contains("h1-local") && !held.contains("\"shared\""), "{held}");
@@ -89,7 +92,12 @@ fn check_shutdown_without_room(cell: &Cell) {
     // With overcommit, each host has room for five.
     for (host, names) in [("h2", &["a", "b", "c", "d"][..]), ("h1", &["older", "newer"])] {
         for name in names {
-            berth(cell, &format!("run -d --name {name} -m 512m --host {host} busybox forever"));
+            berth(
+                cell,
+                &format!(
+                    "run -d --name {name} -m 512m --host {host} --datastore shared busybox forever"
+                ),
+            );
             berth(cell, &format!("unpin {name}"));
         }
     }
@@ -133,9 +141,11 @@ fn check_broken_hosts(cell: &Cell) {
     }
     send(keeper, Signal::CONT);
 
-    claim("the dry run of an upgrade is refused like the upgrade");
+    claim("a dry run is refused like its command");
     let refused = run(cell, "cluster upgrade-hosts default --dry-run");
     assert!(refused.code == Some(1) && refused.stderr.contains("h2"), "{refused:?}");
+    let refused = run(cell, "datastore drain h2-local --dry-run");
+    assert!(refused.stderr.contains("cannot search datastore"), "{refused:?}");
 }
 
 fn await_status(cell: &Cell, api: &str, problems: &[&str]) {

@@ -4,7 +4,7 @@ use super::grouping::Risks;
 use crate::call::Call;
 use crate::errors::Problem;
 use crate::request::reading;
-use crate::volumes::drain::rehearsal::Rehearsal;
+use crate::volumes::drain::rehearsal::{Rehearsal, unknown_files};
 use crate::what_if::move_view;
 use crate::{host_selector, in_background, lookup, show};
 use actix_web::HttpResponse;
@@ -25,6 +25,7 @@ pub async fn preview_operation(call: Call) -> Result<HttpResponse, Problem> {
         let is_cancelled = move || client.strong_count() == 0;
         let (operation, obstacles) =
             if let PreviewRequest::DatastoreDrain { datastore, options } = request {
+                let files = unknown_files(&call.api, &fleet, &datastore).await?;
                 let (permit, fleet, is_cancelled) =
                     (Arc::clone(&permit), Arc::clone(&fleet), is_cancelled.clone());
                 let drain = in_background(move || {
@@ -32,7 +33,7 @@ pub async fn preview_operation(call: Call) -> Result<HttpResponse, Problem> {
                     Rehearsal::of(&fleet, &datastore, options, &is_cancelled)
                 })
                 .await??;
-                (PlannedOperation::Steps(drain.commands), drain.obstacles)
+                (PlannedOperation::Steps(drain.commands), [drain.obstacles, files].concat())
             } else {
                 (operation(&call, &fleet, request).await?, Vec::new())
             };

@@ -78,10 +78,9 @@ pub fn empty_disk(
         cause: "empty-disk",
         object: Some(datastore.name.clone()),
         reason: format!(
-            "an empty disk replaces the delta disk on {}, which is not shared",
-            datastore.name
+            "an empty disk replaces the delta disk on {}, which is not shared with another {}", datastore.name, noun(&loss.scope)
         ),
-        remedy: "run `berth migrate CONTAINER --datastore SHARED`".to_owned(),
+        remedy: format!("run `berth migrate CONTAINER --datastore SHARED` with a datastore that another {} reaches", noun(&loss.scope)),
     })
 }
 

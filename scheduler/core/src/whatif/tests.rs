@@ -157,7 +157,7 @@ fn reservation_on_lost_host_may_use_failover_capacity() {
 fn vm_without_shared_lease_waits_unless_the_schedulers_have_a_fence_command() {
     let mut cell = Cell::guarded(2);
     cell.raise_level(FeatureLevel::NEWEST);
-    cell.run_labelled(1, 1, 101, "berth.ha.delta=expendable");
+    cell.run_labelled(1, 1, 101, "berth.ha=exactly-one,berth.ha.delta=expendable");
     let outcome = |cell: &Cell| {
         assess(&Arc::new(cell.fleet.clone()), |_| true, &|| false).vms[&vm_id(1)][0].1
     };

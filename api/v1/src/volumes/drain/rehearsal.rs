@@ -4,7 +4,7 @@
 
 use super::{deltas, destination, reservation_move, target, to_move};
 use crate::errors::Problem;
-use crate::lookup;
+use crate::{Api, lookup};
 use berth_model::mobility::DiskMove;
 use berth_model::view::DrainRequest;
 use berth_model::{CommandBody, DatastoreId, VmState, VolumeWork};
@@ -17,6 +17,20 @@ pub(crate) struct Rehearsal {
     /// The objects that would stay, each with the reason.
     pub obstacles: Vec<String>,
     fleet: Arc<Fleet>,
+}
+
+/// Describes the files that the drain would leave. Fails like the drain if no host can search the datastore.
+pub(crate) async fn unknown_files(
+    api: &Api,
+    fleet: &Fleet,
+    datastore: &str,
+) -> Result<Vec<String>, Problem> {
+    let all = super::unknown(api, fleet, lookup::datastore(fleet, datastore)?).await?;
+    let describe = |path: String| match path.starts_with("replaced/") {
+        true => format!("{path} stays: see `berth replaced-disk ls`"),
+        false => format!("{path} stays: the files belong to no known volume"),
+    };
+    Ok(all.into_iter().map(describe).collect())
 }
 
 impl Rehearsal {
