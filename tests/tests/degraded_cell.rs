@@ -90,7 +90,7 @@ fn check_quick_reboot(cell: &Cell) {
 
 fn check_shutdown_without_room(cell: &Cell) {
     // With overcommit, each host has room for five.
-    for (host, names) in [("h2", &["a", "b", "c", "d"][..]), ("h1", &["older", "newer"])] {
+    for (host, names) in [("h2", &["v1", "v2", "v3", "v4"][..]), ("h1", &["older", "newer"])] {
         for name in names {
             berth(
                 cell,
