@@ -89,8 +89,8 @@ fn check_quick_reboot(cell: &Cell) {
 }
 
 fn check_shutdown_without_room(cell: &Cell) {
-    // With overcommit, each host has room for five.
-    for (host, names) in [("h2", &["v1", "v2", "v3", "v4"][..]), ("h1", &["older", "newer"])] {
+    // With overcommit, each host has room for three.
+    for (host, names) in [("h2", ["v1", "v2"]), ("h1", ["older", "newer"])] {
         for name in names {
             berth(
                 cell,
@@ -144,8 +144,10 @@ fn check_broken_hosts(cell: &Cell) {
     claim("a dry run is refused like its command");
     let refused = run(cell, "cluster upgrade-hosts default --dry-run");
     assert!(refused.code == Some(1) && refused.stderr.contains("h2"), "{refused:?}");
-    let refused = run(cell, "datastore drain h2-local --dry-run");
-    assert!(refused.stderr.contains("cannot search datastore"), "{refused:?}");
+
+    claim("the preview of a drain names the files that no host can list");
+    let text = berth(cell, "datastore drain h2-local --dry-run");
+    assert!(text.contains("replaced/ stays"), "{text}");
 }
 
 fn await_status(cell: &Cell, api: &str, problems: &[&str]) {
