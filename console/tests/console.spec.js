@@ -169,12 +169,17 @@ test("drain empties a host, and balancing moves VMs back after undrain", async (
   await expect(card(page, "What if this host fails?")).toContainText(/([1-9]) of \1 placements would find another host/);
   await capture("what-if");
   const dialog = await confirm(page, "Drain", async () => {
-    await expect(page.getByRole("dialog")).toContainText("Afterwards, container VMs");
+    await expect(page.getByRole("dialog")).toContainText("This adds no risk.");
     await capture("drain");
   });
   await expect(dialog).toContainText("h2 is drained.", { timeout: 60_000 });
   expect(await cell.get("/v1/hosts/h2")).toMatchObject({ maintenance: true, placed: 0 });
   await page.keyboard.press("Escape");
+  await open("hosts/h4");
+  await page.getByRole("button", { name: "Drain", exact: true }).click();
+  await expect(page.getByRole("dialog")).toContainText("Afterwards, container VMs");
+  await page.keyboard.press("Escape");
+  await open("hosts/h2");
   await expect(await confirm(page, "Undrain")).toContainText("back in service");
   await open("clusters/west");
   await expect(card(page, "Balancing advice")).toContainText("→ h2");
