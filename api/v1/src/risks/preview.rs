@@ -4,7 +4,7 @@ use super::grouping::Risks;
 use crate::call::Call;
 use crate::errors::Problem;
 use crate::request::reading;
-use crate::volumes::drain::rehearsal::{Rehearsal, unknown_files};
+use crate::volumes::drain::dry_run::{DryRun, unknown_files};
 use crate::what_if::move_view;
 use crate::{host_selector, in_background, lookup, show};
 use actix_web::HttpResponse;
@@ -30,7 +30,7 @@ pub async fn preview_operation(call: Call) -> Result<HttpResponse, Problem> {
                     (Arc::clone(&permit), Arc::clone(&fleet), is_cancelled.clone());
                 let drain = in_background(move || {
                     let _permit = permit;
-                    Rehearsal::of(&fleet, &datastore, options, &is_cancelled)
+                    DryRun::of(&fleet, &datastore, options, &is_cancelled)
                 })
                 .await??;
                 (PlannedOperation::Steps(drain.commands), [drain.obstacles, files].concat())

@@ -5,8 +5,8 @@
 //! loses a candidate host. The handler does not wait for the moves and stores no state.
 
 mod deltas;
+pub(crate) mod dry_run;
 mod images;
-pub(crate) mod rehearsal;
 
 use super::adoption::find;
 use super::jobs::movable;

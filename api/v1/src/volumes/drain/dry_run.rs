@@ -12,7 +12,7 @@ use berth_scheduler::Fleet;
 use berth_scheduler_core::whatif::after_step;
 use std::sync::Arc;
 
-pub(crate) struct Rehearsal {
+pub(crate) struct DryRun {
     pub commands: Vec<CommandBody>,
     /// The objects that would stay, each with the reason.
     pub obstacles: Vec<String>,
@@ -33,18 +33,18 @@ pub(crate) async fn unknown_files(
     Ok(all.into_iter().map(describe).collect())
 }
 
-impl Rehearsal {
+impl DryRun {
     pub fn of(
         fleet: &Arc<Fleet>,
         datastore: &str,
         request: DrainRequest,
         is_cancelled: &dyn Fn() -> bool,
-    ) -> Result<Rehearsal, Problem> {
+    ) -> Result<DryRun, Problem> {
         let datastore = lookup::datastore(fleet, datastore)?;
         let route = (datastore.id, target(fleet, datastore, request)?);
         let close =
             CommandBody::SetDatastoreMaintenance { datastore: datastore.id, maintenance: true };
-        let mut this = Rehearsal {
+        let mut this = DryRun {
             fleet: after_step(fleet, close.clone())?,
             commands: vec![close],
             obstacles: Vec::new(),
