@@ -71,7 +71,8 @@ pub(super) async fn plan(
         let (fleet, spec, task) = (view.fleet, draft.spec.clone(), task.new.spec);
         let refused =
             move || Some(check_growth(&fleet, &service, &spec, &task).err()?.name.clone());
-        if let Ok(Some(name)) = tokio::task::spawn_blocking(refused).await {
+        let failed = |_| OperationError::internal("the admission check of the update has failed");
+        if let Some(name) = tokio::task::spawn_blocking(refused).await.map_err(failed)? {
             return Err(OperationError::conflict(format!(
                 "the update would stop task {name}, and admission control would refuse its larger \
                  replacement; add capacity, or use the update order start-first, which waits for it"
