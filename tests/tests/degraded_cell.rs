@@ -71,6 +71,18 @@ fn check_growth(cell: &Cell) {
         refused.code == Some(1) && refused.stderr.contains("admission control would refuse"),
         "{refused:?}"
     );
+    claim("a rollback to larger tasks is refused in the same way");
+    berth(cell, "policy set default --tolerate 0");
+    for size in ["600m", "64m"] {
+        docker(&format!("service update -q --update-monitor 1s --limit-memory {size} api"))
+            .expect_success(size);
+    }
+    berth(cell, "policy set default --tolerate 1");
+    let refused = docker("service rollback -d api");
+    assert!(
+        refused.code == Some(1) && refused.stderr.contains("the rollback would stop"),
+        "{refused:?}"
+    );
     for line in ["service delete api", "maintenance h2 --off", "policy set default --tolerate 0"] {
         berth(cell, line);
     }

@@ -96,6 +96,11 @@ pub async fn roll_back(
     id: ServiceId,
     version: Option<u64>,
 ) -> Result<(), OperationError> {
+    if let Some(service) =
+        view.fleet.service(id).filter(|_| !context.has_done(&view.fleet, ROLL_BACK_STEP))
+    {
+        plan::check_rollback(context, view, service).await?;
+    }
     submit(context, view, ROLL_BACK_STEP, ServiceCommand::RollBack { id, version }).await
 }
 

@@ -14,7 +14,7 @@ use crate::{Context, ErrorKind, OperationError, View, networks};
 use berth_model::image::registry::Credentials;
 use berth_model::rejection::NameKind;
 use berth_model::service::{Service, ServiceSpec, Template};
-use berth_model::{ImageId, Rejection, ServiceId};
+use berth_model::{ContainerSpec, ImageId, Rejection, ServiceId};
 use berth_scheduler_core::whatif::check_growth;
 use serde_json::Value;
 use std::sync::Arc;
@@ -67,19 +67,45 @@ pub(super) async fn plan(
     let (task, _) = tasks::plan(context, &view, &template, names).await?;
     draft.warnings.extend(task.warnings);
     draft.spec.template = Arc::new(template);
-    if let Some(service) = current.cloned() {
-        let (fleet, spec, task) = (view.fleet, draft.spec.clone(), task.new.spec);
-        let refused =
-            move || Some(check_growth(&fleet, &service, &spec, &task).err()?.name.clone());
-        let failed = |_| OperationError::internal("the admission check of the update has failed");
-        if let Some(name) = tokio::task::spawn_blocking(refused).await.map_err(failed)? {
-            return Err(OperationError::conflict(format!(
-                "the update would stop task {name}, and admission control would refuse its larger \
-                 replacement; add capacity, or use the update order start-first, which waits for it"
-            )));
-        }
+    if let Some(service) = current {
+        admit(&view, service, draft.spec.clone(), task.new.spec, "update").await?;
     }
     Ok(planned(id, draft, false))
+}
+
+/// Checks a rollback like an update to the previous spec.
+pub(super) async fn check_rollback(
+    context: &Context,
+    view: &View,
+    service: &Service,
+) -> Result<(), OperationError> {
+    let previous =
+        service.previous.as_ref().filter(|it| it.template.id != service.spec.template.id);
+    let Some(previous) = previous else { return Ok(()) };
+    let names = sample_task(service.id, &previous.name, 1, 0);
+    let (task, _) = tasks::plan(context, view, &previous.template, names).await?;
+    let spec = ServiceSpec { update: previous.rollback, ..ServiceSpec::clone(previous) };
+    admit(view, service, spec, task.new.spec, "rollback").await
+}
+
+async fn admit(
+    view: &View,
+    service: &Service,
+    spec: ServiceSpec,
+    task: ContainerSpec,
+    rollout: &str,
+) -> Result<(), OperationError> {
+    let (fleet, service) = (Arc::clone(&view.fleet), service.clone());
+    let refused = move || Some(check_growth(&fleet, &service, &spec, &task).err()?.name.clone());
+    let failed =
+        |_| OperationError::internal(format!("the admission check of the {rollout} has failed"));
+    let Some(name) = tokio::task::spawn_blocking(refused).await.map_err(failed)? else {
+        return Ok(());
+    };
+    Err(OperationError::conflict(format!(
+        "the {rollout} would stop task {name}, and admission control would refuse its larger \
+         replacement; add capacity, or update with the order start-first, which waits for it"
+    )))
 }
 
 fn planned(id: ServiceId, draft: Draft, is_image_missing: bool) -> PlannedService {

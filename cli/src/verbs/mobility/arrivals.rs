@@ -1,4 +1,4 @@
-//! An empty host is not yet a success: the container VMs that have left it must run again.
+//! An empty host or a finished copy is not yet a success: the moved container VMs must run again.
 
 use super::drain::POLL_INTERVAL;
 use crate::verbs::polling::retry_unavailable;
@@ -21,7 +21,7 @@ const START_TIMEOUT_MIN: Duration = Duration::from_secs(30);
 /// stops only the tasks that their service can spare.
 pub async fn confirm(
     client: &Client,
-    place: &str,
+    achieved: &str,
     ids: Vec<String>,
     spares_tasks: bool,
     deadline: Instant,
@@ -41,7 +41,7 @@ pub async fn confirm(
                         break;
                     }
                     vm => vm.with_context(|| {
-                        format!("{place} is empty, but its container VMs cannot be checked")
+                        format!("{achieved}, but its container VMs cannot be checked")
                     })?,
                 };
             let Some((why, is_final)) = obstacle(&vm) else { break };
@@ -63,10 +63,14 @@ pub async fn confirm(
     let named = down[..down.len().min(NAMED_MAX)].join(", ");
     ensure!(
         down.is_empty(),
-        "{place} is empty, but {} of its container VMs did not start elsewhere: {named}; see `berth status`",
+        "{achieved}, but {} of its container VMs did not start again: {named}; see `berth status`",
         down.len()
     );
     Ok(())
+}
+
+pub fn has_failed(vm: &ContainerVmView) -> bool {
+    matches!(vm.state, StateView::Exited { .. }) && obstacle(vm).is_some()
 }
 
 /// Returns the reason why the container VM has not started, and whether waiting is pointless.

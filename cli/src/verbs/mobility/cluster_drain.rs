@@ -72,7 +72,16 @@ pub async fn drain(arguments: Arguments) -> Result<()> {
     }
     ensure!(view.draining, "the drain of {cluster} was cancelled");
     match rows(&view).first() {
-        None => super::arrivals::confirm(&client, &cluster, leaving, true, deadline).await,
+        None => {
+            super::arrivals::confirm(
+                &client,
+                &format!("{cluster} is empty"),
+                leaving,
+                true,
+                deadline,
+            )
+            .await
+        }
         Some([name, _, details]) => bail!(
             "{cluster} is not empty ({name}: {details}); the drain continues until `berth cluster undrain {cluster}`"
         ),

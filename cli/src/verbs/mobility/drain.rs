@@ -110,7 +110,7 @@ async fn drain_together(
         return Ok(());
     }
     views.iter().try_for_each(require_empty)?;
-    arrivals::confirm(client, "each host", leaving, true, deadline).await
+    arrivals::confirm(client, "each host is empty", leaving, true, deadline).await
 }
 
 pub async fn shut_down(arguments: ShutdownArguments, reboot: bool) -> Result<()> {
@@ -165,7 +165,7 @@ async fn wait_and_show(
     require_empty(&last)?;
     arrivals::confirm(
         client,
-        &last.host,
+        &format!("{} is empty", last.host),
         leaving,
         last.shutdown != Some(ShutdownPolicy::Failover),
         deadline,

@@ -21,6 +21,7 @@ use anyhow::{Context, Result, bail};
 use berth_cli_base::{progress, units};
 use berth_client::view::{MigrationOptions, MigrationView, PreviewRequest};
 use berth_client::{Client, WriteOptions};
+use berth_model::mobility::Manner;
 
 /// Seconds between progress messages for a running migration.
 const PROGRESS_SECONDS: u8 = 5;
@@ -132,7 +133,15 @@ pub async fn migrate(arguments: Arguments) -> Result<()> {
     let mut migrations = with_host_reasons(response)
         .with_context(|| format!("nothing was {expected_state}"))?
         .migrations;
+    let mut running = Vec::new();
     if !no_wait {
+        for one in migrations.iter().filter(|one| one.manner == Manner::Cold) {
+            // The error of an earlier start says nothing about this migration.
+            if !client.container_vm(&one.container).await.is_ok_and(|vm| arrivals::has_failed(&vm))
+            {
+                running.push(one.container.clone());
+            }
+        }
         for one in &mut migrations {
             progress::line(&format!(
                 "{}: from {} to {}, {}",
@@ -152,7 +161,16 @@ pub async fn migrate(arguments: Arguments) -> Result<()> {
     match unexpected {
         Some(MigrationView { name, why: Some(why), .. }) => bail!("{name} was not moved: {why}"),
         Some(MigrationView { name, to, .. }) => bail!("too late to cancel: {name} is on {to}"),
-        None => Ok(()),
+        None => {
+            arrivals::confirm(
+                &client,
+                "the migration has ended",
+                running,
+                false,
+                berth_cli_base::clock::now(),
+            )
+            .await
+        }
     }
 }
 

@@ -24,7 +24,10 @@ pub fn check_growth<'a>(
         .filter(|vm| vm.state.charged().is_some() && !vm.state.is_stopping());
     let (mut smaller, surplus): (Vec<_>, Vec<_>) =
         running.partition(|vm| vm.task().is_some_and(|it| it.slot <= spec.replicas));
-    smaller.retain(|vm| !Admitted::of(&vm.spec.demand).covers(&task.demand));
+    smaller.retain(|vm| {
+        let kept = vm.task().and_then(|it| fleet.claim_of_slot(it));
+        !kept.unwrap_or(&Admitted::of(&vm.spec.demand)).covers(&task.demand)
+    });
     smaller.truncate(TASKS_MAX);
     if smaller.is_empty()
         || spec.update.order == UpdateOrder::StartFirst

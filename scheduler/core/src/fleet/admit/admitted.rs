@@ -9,12 +9,12 @@ use crate::fleet::{ApplyContext, Fleet};
 use berth_model::Admission;
 use berth_model::availability::HaPolicy;
 use berth_model::protection::Admitted;
-use berth_model::service::{RestartCondition, Service, Task};
+use berth_model::service::{RestartCondition, RolloutState, Service, Task};
 use berth_model::{
     ContainerId, ContainerVm, Host, Record, ServiceId, Setting, SettingKind, VmState,
 };
 use berth_wire::planted::{self, Bug};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of a service's vacant slots that stay admitted. Each change hashes them all.
 const SLOTS_MAX: usize = 1024;
@@ -91,17 +91,26 @@ impl Fleet {
     }
 
     /// Follows a container VM that has got or left a host. A task passes its admission on to its slot, and
-    /// the slot's next task takes it.
+    /// the slot's next task takes it. The slot of a smaller task keeps it for a rollback, until the update completes.
     pub(in crate::fleet) fn follow_slot(&mut self, at: ApplyContext, before: &ContainerVm) {
         let Some(task) = before.task().filter(|_| self.has_safeguards()) else { return };
+        let (demand, claim) = (&before.spec.demand, self.claim_of_slot(task));
+        let is_kept = claim.is_some_and(|it| it.covers(demand) && *it != Admitted::of(demand))
+            && matches!(
+                self.service(task.service).and_then(Service::state),
+                Some(RolloutState::Updating | RolloutState::Paused | RolloutState::RollbackStarted)
+            );
         if before.state.charged().is_none() {
-            return self.change_slots(task.service, |all| drop(all.remove(&task.slot)));
+            if !is_kept {
+                self.change_slots(task.service, |all| drop(all.remove(&task.slot)));
+            }
+            return;
         }
         if !self.leaves_vacancy(before, task) {
             return;
         }
         self.change_slots(task.service, |all| {
-            if all.len() < SLOTS_MAX {
+            if !is_kept && all.len() < SLOTS_MAX {
                 all.insert(task.slot, Admitted::of(&before.spec.demand));
             }
         });
@@ -134,6 +143,19 @@ impl Fleet {
         self.change_slots(service, |all| all.retain(|slot, _| *slot <= replicas));
     }
 
+    /// Ends the claims that were kept for a rollback.
+    pub(in crate::fleet) fn release_filled_slots(&mut self, service: ServiceId) {
+        if self.extension(&Record::Service(service)).admitted_slots().is_some() {
+            let running = self.tasks_of(service).filter(|vm| vm.state.charged().is_some());
+            let filled: BTreeSet<u32> = running.filter_map(|vm| Some(vm.task()?.slot)).collect();
+            self.change_slots(service, |all| all.retain(|slot, _| !filled.contains(slot)));
+        }
+    }
+
+    pub(crate) fn claim_of_slot(&self, task: &Task) -> Option<&Admitted> {
+        self.extension(&Record::Service(task.service)).admitted_slots()?.get(&task.slot)
+    }
+
     fn change_slots(
         &mut self,
         service: ServiceId,
@@ -151,9 +173,10 @@ impl Fleet {
 
     fn replaces_admitted_task(&self, vm: &ContainerVm) -> bool {
         vm.task().is_some_and(|task| {
-            let slots = self.extension(&Record::Service(task.service)).admitted_slots();
-            slots.and_then(|all| all.get(&task.slot)).is_some_and(|it| it.covers(&vm.spec.demand))
-                && !self.tasks_in_slot(task.service, task.slot).any(|it| self.is_admitted(it))
+            self.claim_of_slot(task).is_some_and(|it| it.covers(&vm.spec.demand))
+                && !self
+                    .tasks_in_slot(task.service, task.slot)
+                    .any(|it| it.state.charged().is_some() || self.is_admitted(it))
         })
     }
 }

@@ -194,14 +194,18 @@ impl Fleet {
         let freed =
             (self.feature_level >= FeatureLevel::UNUSED_DELTAS).then(|| self.without_delta(vm));
         let is_admitted = self.has_safeguards() && self.is_admitted(vm);
-        let freed = freed.map(|it| if is_admitted { it.without_failover_hosts() } else { it });
         let fleet = freed.as_ref().unwrap_or(self);
         let target = fleet.datastore(datastore).ok_or(Rejection::NoSuchDatastore(datastore))?;
         let matched = self.matched(vm.endpoint(), vm.labels());
         let matched = self.with_failover_scope(matched, self.lost_in(id));
         let request = AdmissionRequest::create(&vm.spec.demand, self.image_datastores(vm));
         let request = request.by(vm.endpoint(), &matched);
-        fleet.admit_delta(target, &request).map_err(Rejection::DatastoreRefuses)?;
+        let mut checked = fleet.admit_delta(target, &request);
+        if checked.is_err() && is_admitted {
+            // Only as a last resort, because the failover hosts would also count in spread rules.
+            checked = fleet.without_failover_hosts().admit_delta(target, &request);
+        }
+        checked.map_err(Rejection::DatastoreRefuses)?;
         let cluster = self.cluster_of(vm).map(|cluster| cluster.id);
         let leaves = |from: &ClusterId| {
             freed.is_none()

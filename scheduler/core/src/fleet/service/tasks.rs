@@ -101,13 +101,15 @@ impl Fleet {
                 self.atomically(|fleet| fleet.roll_back(at, service, failure))
                     .or_else(|_| self.pause_rollout(at, id, &format!("{reason}; {impossible}")))
             }
-            ServiceStep::Complete => self.change_rollout(at, id, |rollout| {
-                rollout.completed_at = Some(at.time);
-                rollout.state = match rollout.state.is_rollback() {
-                    true => RolloutState::RollbackCompleted,
-                    false => RolloutState::Completed,
-                };
-            }),
+            ServiceStep::Complete => self
+                .change_rollout(at, id, |rollout| {
+                    rollout.completed_at = Some(at.time);
+                    rollout.state = match rollout.state.is_rollback() {
+                        true => RolloutState::RollbackCompleted,
+                        false => RolloutState::Completed,
+                    };
+                })
+                .map(|()| self.release_filled_slots(id)),
             ServiceStep::Report(problem) => {
                 let problem = problem.as_deref().map(shortened);
                 self.put_service(Service { problem, ..self.own_service(at, id, None)?.clone() });

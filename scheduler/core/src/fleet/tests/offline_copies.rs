@@ -273,6 +273,17 @@ fn cluster_drain_falls_back_to_a_cold_copy() {
 }
 
 #[test]
+fn cluster_drain_copies_cold_to_a_host_that_cannot_mirror() {
+    let mut cell = running();
+    let mut facts = (*cell.fleet.host(host_id(2)).unwrap().facts).clone();
+    facts.labels.remove(MIRRORS_LABEL);
+    cell.host(2, facts);
+    cell.drain_main(false);
+    let plan = Mover::default().plan(&cell.fleet, &Usage::default(), Timestamp(cell.time));
+    assert_eq!(plan.iter().map(|it| it.moves[0].manner).collect::<Vec<_>>(), [Cold]);
+}
+
+#[test]
 fn cluster_drain_moves_every_stored_object_and_pinned_ones_only_on_request() {
     let mut cell = stopped();
     cell.create_spec(2, 101, mounting(&[(1, true)]));

@@ -328,3 +328,13 @@ fn balancing_leaves_the_target_cluster_room_for_the_loss_of_a_host() {
         plan_cell(&world.cell.fleet, &Usage::default(), Timestamp(world.cell.time), &|| false);
     assert_eq!(plan.iter().filter(|it| matches!(it.route, Route::Clusters { .. })).count(), 2);
 }
+
+#[test]
+fn container_larger_than_the_load_of_its_cluster_does_not_break_the_plan() {
+    let mut world = World::of_two_hosts(&[(1, ""), (1, "")]).with_side([110, 110]);
+    let large = Demand { cpu: berth_model::MilliCpus::whole(3), disk: Bytes::gib(1), ..demand() };
+    world.cell.create_spec(3, 100, spec(large));
+    world.cell.run(3, 2);
+    world.apply(CommandBody::SetMaintenance { host: host_id(2), maintenance: true });
+    assert!(!world.cell_plan().is_empty());
+}

@@ -244,3 +244,36 @@ fn growth_of_tasks_is_refused_in_advance_only_if_the_reserve_is_the_obstacle() {
         );
     }
 }
+
+#[test]
+fn rollback_to_larger_tasks_is_new_demand_only_after_the_update_has_completed() {
+    for (smaller, ready) in [("fault=crash", 3), ("", 2)] {
+        let mut driver = guarded(ONE).deploy(service_spec(3, template(1, "cpus=2")));
+        driver.apply(CommandBody::DrainHost { host: host_id(3) }).unwrap();
+        driver.settle();
+        driver.update(service_spec(3, template(2, smaller)));
+        driver.settle();
+        let command = ServiceCommand::RollBack { id: WEB, version: None };
+        driver.apply(CommandBody::Service(Box::new(command))).unwrap();
+        driver.settle();
+        assert_eq!(driver.status().ready, ready, "{smaller}");
+    }
+}
+
+#[test]
+fn container_that_went_down_with_its_host_keeps_its_claim_until_a_client_starts_it() {
+    for (exit, is_admitted) in [(berth_model::Exit::lost_with_host(), true), (exit(0), false)] {
+        let mut driver = guarded(ONE);
+        assert!((2..=7).all(|n| driver.admits(n, "", demand())));
+        driver.cell.create(1, 100, Demand { disk: Bytes::gib(1), ..demand() });
+        assert!(driver.starts(1));
+        driver.apply(CommandBody::DrainHost { host: host_id(3) }).unwrap();
+        driver.settle();
+        driver.cell.change_availability(|policy| policy.armed = false);
+        let (container, epoch, finished_at) = (vm_id(1), driver.vm(vm_id(1)).epoch, driver.now());
+        let facts = vec![berth_model::Fact::VmExited { container, epoch, exit, finished_at }];
+        driver.apply(CommandBody::Observe { host: driver.host_of(container), facts }).unwrap();
+        assert_eq!(driver.cell.state_name(1), "exited");
+        assert_eq!(driver.starts(1), is_admitted);
+    }
+}
