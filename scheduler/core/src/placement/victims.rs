@@ -159,7 +159,10 @@ fn candidates(
         let (memory, cpu) = (charge.memory.0, charge.cpu.0);
         VictimCandidate { victim, priority: demand.priority, memory, cpu, holds }
     };
-    let unneeded = fleet.placed_on(host.id).filter(|vm| !fleet.is_needed(vm));
+    // A client that preempted its own server would wait for it, and then preempt it again.
+    let unneeded = fleet.placed_on(host.id).filter(|vm| {
+        !fleet.is_needed(vm) && fleet.waiting_client_priority(vm) < Some(query.demand.priority)
+    });
     let running = unneeded.filter_map(|vm| match &vm.state {
         VmState::Starting { charge, stop: None, .. }
         | VmState::Running { charge, stop: None, .. } => {

@@ -273,6 +273,13 @@ impl Planner {
         // kind of fleet change.
         let kinds = match draft.fleet.has_unused_delta(vm) {
             true => ChangeKinds::ALL,
+            // The VM's rules may prevent a preemption on a host that lacks capacity.
+            false
+                if draft.fleet.may_preempt(vm)
+                    && !draft.fleet.matched(vm.endpoint(), vm.labels()).required.is_empty() =>
+            {
+                ChangeKinds::for_refusal(&explanation).and(ChangeKinds::GROUPS)
+            }
             false => ChangeKinds::for_refusal(&explanation),
         };
         self.requeue_triggers.note_refusal(vm.spec.demand.priority);

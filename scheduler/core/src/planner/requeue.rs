@@ -24,7 +24,7 @@ impl ChangeKinds {
     const DATASTORES: ChangeKinds = ChangeKinds(1 << 1);
     /// The number of VMs that a placement rule counts changed on some host, fault domain, cluster
     /// or datastore.
-    const GROUPS: ChangeKinds = ChangeKinds(1 << 2);
+    pub const GROUPS: ChangeKinds = ChangeKinds(1 << 2);
     /// An endpoint's usage fell or its quota rose.
     const QUOTA: ChangeKinds = ChangeKinds(1 << 3);
     /// Hosts, labels, fault domains, policies, rules, images or the feature level changed.
@@ -39,7 +39,7 @@ impl ChangeKinds {
         ChangeKinds::TOPOLOGY,
     ];
 
-    const fn and(self, other: ChangeKinds) -> ChangeKinds {
+    pub const fn and(self, other: ChangeKinds) -> ChangeKinds {
         ChangeKinds(self.0 | other.0)
     }
 

@@ -45,6 +45,14 @@ impl Fleet {
         vm.is_in_use(self.time) || self.clients_of(vm).any(|it| it.state.charged().is_some())
     }
 
+    /// The highest priority among the container VMs that wait for a host, and mount a volume from `server`.
+    pub(crate) fn waiting_client_priority(&self, server: &ContainerVm) -> Option<i16> {
+        let waiting = self
+            .clients_of(server)
+            .filter(|it| it.id != server.id && matches!(it.state, VmState::Waiting { .. }));
+        waiting.map(|it| it.spec.demand.priority).max()
+    }
+
     /// Whether a file server's stop must wait for a container that mounts its volume and is still
     /// stopping, and so may still write. A container on an unresponsive host does not count,
     /// because its stop has no deadline.

@@ -96,7 +96,7 @@ pub fn placements(cell: &mut Cell) -> Result<(), Violation> {
 pub fn container(cell: &mut Cell) -> Result<(), Violation> {
     let (owner, spec) = (workload::tenant(cell), workload::placement_spec(cell));
     let new = workload::container(cell, owner, spec)?;
-    let id = new.id;
+    let (id, migrations) = (new.id, cell.fleet.ended_migration_count());
     let trial = whatif::trial(&cell.fleet, owner, new.clone()).ok();
     let predicted = trial.and_then(|trial| trial.place.ok()).map(|place| (place.host, place.delta));
     cell.is_mover_paused = true;
@@ -104,7 +104,12 @@ pub fn container(cell: &mut Cell) -> Result<(), Violation> {
         clients::start(cell, id)?;
         cell.settle_until(|cell| cell.host_of(id).is_some())?;
     }
-    let actual = cell.host_of(id).zip(cell.fleet.container(id).map(|vm| vm.datastore));
+    // The start was refused as predicted, and the drain of its cluster has moved it afterwards.
+    let is_evacuated = cell.fleet.migrations_ended_after(migrations).any(|it| it.container == id);
+    let actual = cell
+        .host_of(id)
+        .filter(|_| !is_evacuated)
+        .zip(cell.fleet.container(id).map(|vm| vm.datastore));
     cell.count("container dry runs");
     match predicted == actual {
         true => Ok(()),

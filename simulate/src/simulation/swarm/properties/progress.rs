@@ -138,7 +138,11 @@ fn can_preempt<'a>(
 ) -> bool {
     let serves_files = |vm: &ContainerVm| {
         let mut users = vm.spec.exported_volumes().flat_map(|(id, _)| fleet.volume_users(id));
-        users.any(|it| it.id != vm.id && it.state.charged().is_some())
+        let waits = |it: &ContainerVm| {
+            matches!(it.state, VmState::Waiting { .. })
+                && it.spec.demand.priority >= request.demand.priority
+        };
+        users.any(|it| it.id != vm.id && (it.state.charged().is_some() || waits(it)))
     };
     let is_protected = |victim: &Victim| match victim {
         // The planner considers only as many ready tasks as their service can spare.
