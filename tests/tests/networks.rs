@@ -262,7 +262,7 @@ impl Scenario {
         // Reach the allocated port through a guest's gateway and not through localhost, because
         // another test's cell may hold the same port on the test machine.
         let allocated = self.published("far");
-        assert!(allocated >= 32_768, "{allocated}");
+        assert!((30_000..32_768).contains(&allocated), "{allocated}");
         assert_eq!(self.ask_gateway("other", allocated), "far");
     }
 

@@ -97,6 +97,10 @@ pub fn serve(volume: VolumeId, is_file_disk: bool) -> Result<(), AgentError> {
     // client's open.
     fs::write("/proc/sys/fs/leases-enable", "0").during(|| "disable file leases")?;
     export(&[&root, &exported])?;
+    // A kernel that has this file otherwise allows only 20 connections for each thread, and 60 more.
+    if std::path::Path::new(CONTROL).join("max_connections").exists() {
+        control("max_connections", "4096")?;
+    }
     for (name, value) in [
         ("versions", "-3 +4"),
         ("nfsv4leasetime", LEASE_SECONDS),

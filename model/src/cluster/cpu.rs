@@ -22,6 +22,8 @@ pub const CPU_LACKS_LABEL: &str = "berth.cpu-lacks";
 /// The CPU model setting that gives guests the highest x86-64 microarchitecture level that all
 /// hosts of the cluster support.
 pub const AUTO: &str = "auto";
+/// Newer CPUs lack these flags, because they do not have the flaw. A guest mitigates the same without them.
+pub const OBSOLETE_FLAGS: [&str; 2] = ["fb-clear", "taa-no"];
 
 /// Splits a CPU model such as `auto,+ssbd` into its name and its flags, `,+ssbd`.
 pub fn split_flags(model: &str) -> (&str, &str) {

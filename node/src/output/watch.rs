@@ -1,62 +1,122 @@
 //! Waits until a log grows or its run ends.
 //!
-//! It uses inotify where possible. inotify misses writes from other hosts, and its instances are
-//! limited, so every wait also has a timeout after which the caller checks the file.
+//! All watches share one inotify instance, because Linux gives a user only 128. inotify misses writes from other
+//! hosts, so every wait also has a timeout after which the caller checks the file.
 
-use rustix::fs::inotify;
+use rustix::fs::inotify::{self, WatchFlags};
+use std::collections::BTreeMap;
+use std::mem::MaybeUninit;
 use std::os::fd::OwnedFd;
 use std::path::Path;
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use tokio::io::unix::AsyncFd;
+use tokio::sync::Notify;
 
 /// Wait timeout with inotify. It bounds the delay in noticing a change that inotify missed.
 const INOTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Polling interval without inotify.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+static INSTANCE: LazyLock<Option<OwnedFd>> = LazyLock::new(|| {
+    let start = || {
+        let events = inotify::init(inotify::CreateFlags::CLOEXEC)?;
+        std::thread::Builder::new().name("log-watch".into()).spawn(dispatch).map(|_| events)
+    };
+    start()
+        .inspect_err(|error| tracing::warn!(%error, "inotify is unavailable; polling logs instead"))
+        .ok()
+});
+
 /// A watch on one log file.
 #[derive(Debug)]
 pub struct LogWatch {
-    events: Option<AsyncFd<OwnedFd>>,
-    watches_file: bool,
+    changed: Arc<Notify>,
+    directory: Option<i32>,
+    file: Option<i32>,
 }
 
 impl LogWatch {
     /// Watches `directory` for new files: the log and the run's exit file.
     pub fn new(directory: &Path) -> LogWatch {
-        let flags = inotify::CreateFlags::NONBLOCK | inotify::CreateFlags::CLOEXEC;
-        let events = inotify::init(flags).ok().filter(|events| {
-            let directory_events = inotify::WatchFlags::CREATE
-                | inotify::WatchFlags::MOVED_TO
-                | inotify::WatchFlags::DELETE_SELF;
-            inotify::add_watch(events, directory, directory_events).is_ok()
-        });
-        let events = events.and_then(|events| berth_node_base::readiness::register(events).ok());
-        LogWatch { events, watches_file: false }
+        let (changed, flags) =
+            (Arc::default(), WatchFlags::CREATE | WatchFlags::MOVED_TO | WatchFlags::DELETE_SELF);
+        LogWatch { directory: add(directory, flags, &changed), changed, file: None }
     }
 
     /// Starts watching the log for growth. Call this once the file exists.
     pub fn watch_file(&mut self, path: &Path) {
-        if self.watches_file {
-            return;
-        }
-        if let Some(events) = &self.events {
-            let file_events = inotify::WatchFlags::MODIFY | inotify::WatchFlags::ATTRIB;
-            self.watches_file = inotify::add_watch(events.get_ref(), path, file_events).is_ok();
+        if self.file.is_none() && self.directory.is_some() {
+            self.file = add(path, WatchFlags::MODIFY | WatchFlags::ATTRIB, &self.changed);
         }
     }
 
     /// Waits until the log may have changed since the last call, or until a timeout.
     pub async fn changed(&mut self) {
-        let Some(events) = &self.events else {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            return;
-        };
-        let timeout = if self.watches_file { INOTIFY_TIMEOUT } else { POLL_INTERVAL };
-        if let Ok(Ok(mut ready)) = tokio::time::timeout(timeout, events.readable()).await {
-            let mut buffer = [0; 4096];
-            while rustix::io::read(events.get_ref(), &mut buffer).is_ok_and(|count| count > 0) {}
-            ready.clear_ready();
+        let timeout = if self.file.is_some() { INOTIFY_TIMEOUT } else { POLL_INTERVAL };
+        let _ = tokio::time::timeout(timeout, self.changed.notified()).await;
+    }
+}
+
+impl Drop for LogWatch {
+    fn drop(&mut self) {
+        let mut all = waiters();
+        for descriptor in self.directory.into_iter().chain(self.file) {
+            let others = all.entry(descriptor).or_default();
+            others.retain(|it| !Arc::ptr_eq(it, &self.changed));
+            if let Some(events) = INSTANCE.as_ref().filter(|_| others.is_empty()) {
+                all.remove(&descriptor);
+                // The kernel has already removed the watch of a deleted file.
+                let _ = inotify::remove_watch(events, descriptor);
+            }
         }
+    }
+}
+
+/// The watches of each watch descriptor.
+fn waiters() -> MutexGuard<'static, BTreeMap<i32, Vec<Arc<Notify>>>> {
+    static ALL: Mutex<BTreeMap<i32, Vec<Arc<Notify>>>> = Mutex::new(BTreeMap::new());
+    ALL.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn add(path: &Path, flags: WatchFlags, changed: &Arc<Notify>) -> Option<i32> {
+    // This can hang with its datastore, so it runs without the lock. After a race with a removal, the timeout applies.
+    let descriptor = inotify::add_watch(INSTANCE.as_ref()?, path, flags).ok()?;
+    waiters().entry(descriptor).or_default().push(Arc::clone(changed));
+    changed.notify_one();
+    Some(descriptor)
+}
+
+fn dispatch() {
+    let (Some(events), mut buffer) = (&*INSTANCE, [MaybeUninit::uninit(); 4096]) else { return };
+    let mut reader = inotify::Reader::new(events, &mut buffer);
+    loop {
+        match reader.next() {
+            Ok(event) => {
+                waiters().get(&event.wd()).into_iter().flatten().for_each(|it| it.notify_one())
+            }
+            Err(rustix::io::Errno::INTR) => {}
+            Err(error) => {
+                return tracing::warn!(%error, "cannot read inotify events; logs are checked once a second");
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn followers_share_a_watch_until_the_last_one_ends() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut all = Vec::from_iter((0..200).map(|_| LogWatch::new(directory.path())));
+        let mut last = all.pop().unwrap();
+        assert!(all.into_iter().all(|it| it.directory == last.directory));
+        last.changed().await;
+        std::fs::write(directory.path().join("log"), "").unwrap();
+        tokio::time::timeout(Duration::from_secs(60), last.changed.notified()).await.unwrap();
+        let descriptor = last.directory.unwrap();
+        drop(last);
+        assert!(!waiters().contains_key(&descriptor));
     }
 }

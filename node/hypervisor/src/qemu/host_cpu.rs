@@ -1,10 +1,10 @@
 //! Asks QEMU which CPU it can give a guest on this host. That depends on the accelerator, the kernel and QEMU's
 //! version as well as on the hardware.
 
-use super::command_line::cpu::features;
+use super::command_line::cpu::{MODEL_NUMBER, features};
 use super::program;
 use crate::{GuestCpu, LaunchError};
-use berth_model::cluster::cpu::{CPU_LACKS_LABEL, CPU_PROTECTIONS_LABEL, CpuLevel};
+use berth_model::cluster::cpu::{CPU_LACKS_LABEL, CPU_PROTECTIONS_LABEL, CpuLevel, OBSOLETE_FLAGS};
 use berth_model::cluster::host::Accelerator;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,11 +23,13 @@ const AMD: &str = "ibpb ibrs amd-stibp amd-ssbd virt-ssbd";
 /// mitigation flags, because once any flag is added to the model, QEMU requires these flags too.
 const BASE: &str = "pni ssse3 sse4.1 sse4.2 popcnt";
 
+/// Programs assume these of any real CPU. A cluster agrees on them as on protections.
+const REALISM: [&str; 2] = [MODEL_NUMBER, "rdtscp"];
+
 #[derive(Debug, PartialEq, Eq)]
 pub struct HostCpu {
     pub guest: GuestCpu,
-    /// Available isolation and mitigation flags. Empty under TCG, where guests run without
-    /// mitigations.
+    /// Available isolation and mitigation flags. Under TCG, where guests run without mitigations, only [`REALISM`].
     pub protections: BTreeSet<String>,
     pub lacks: BTreeSet<String>,
 }
@@ -39,16 +41,20 @@ impl HostCpu {
         lists.map(|(label, it)| (label.into(), Vec::from_iter(it.clone()).join(","))).collect()
     }
 
+    fn current_flags(&self) -> impl Iterator<Item = &str> {
+        self.protections.iter().map(String::as_str).filter(|it| !OBSOLETE_FLAGS.contains(it))
+    }
+
     /// Returns the CPU model for a cluster that has only this host.
     pub fn best_model(&self) -> String {
-        let flags: String = self.protections.iter().flat_map(|flag| [",+", flag]).collect();
+        let flags: String = self.current_flags().flat_map(|flag| [",+", flag]).collect();
         format!("{}{flags}", self.guest.level.model())
     }
 }
 
 /// The flags for isolation and mitigations that KVM can give a guest on this host.
 pub async fn kvm_protections(program: &Path) -> Result<BTreeSet<String>, LaunchError> {
-    Ok(probe(program, Accelerator::Kvm).await?.protections)
+    Ok(probe(program, Accelerator::Kvm).await?.current_flags().map(str::to_owned).collect())
 }
 
 pub async fn probe(program: &Path, accelerator: Accelerator) -> Result<HostCpu, LaunchError> {
@@ -77,7 +83,10 @@ pub async fn probe(program: &Path, accelerator: Accelerator) -> Result<HostCpu, 
     // Report the host CPU's vendor only under KVM. Under TCG, a guest sees the vendor of the
     // emulated CPU model instead.
     let vendor = properties["vendor"].as_str().filter(|_| is_kvm).map(str::to_owned);
-    let protections = if is_kvm { protections(&properties) } else { BTreeSet::new() };
+    let mut protections = if is_kvm { protections(&properties) } else { BTreeSet::new() };
+    if BASE.split(' ').chain(["rdtscp"]).all(|name| properties[name] == true) {
+        protections.extend(REALISM.map(str::to_owned));
+    }
     // When listing the CPU features that this host lacks, omit those of nested virtualization and
     // of KVM itself, which would make up most of the list.
     let is_ordinary =
@@ -122,7 +131,7 @@ mod tests {
     async fn tcg_offers_x86_64_v3_and_hides_host_cpu_vendor() {
         let cpu = probe(Path::new("qemu-system-x86_64"), Accelerator::Tcg).await.unwrap();
         assert_eq!(cpu.guest, GuestCpu { level: CpuLevel::V3, vendor: None });
-        assert!(cpu.protections.is_empty() && cpu.lacks.contains("avx512f"), "{cpu:?}");
+        assert!(cpu.protections.iter().eq(REALISM) && cpu.lacks.contains("avx512f"), "{cpu:?}");
     }
 
     #[test]

@@ -72,11 +72,13 @@ impl MemoryCopyMode {
     /// Chooses the memory copy mode from the version and accelerator of the running QEMU process,
     /// which may be older than the installed binary.
     async fn query(monitor: &Monitor) -> Result<MemoryCopyMode, MonitorError> {
-        let kvm = monitor.execute("query-kvm", Value::Null).await?;
         let version = monitor.execute("query-version", Value::Null).await?;
         let version = version["qemu"]["major"].as_u64();
         let version = version.ok_or_else(|| malformed("missing version number"))?;
-        Ok(MemoryCopyMode::of(kvm["enabled"] != true, version))
+        // The accelerator matters only before version 9, and version 11 deprecates this command.
+        let is_old_tcg =
+            version < 9 && monitor.execute("query-kvm", Value::Null).await?["enabled"] != true;
+        Ok(MemoryCopyMode::of(is_old_tcg, version))
     }
 }
 

@@ -203,6 +203,9 @@ async fn open(uplink: &str, options: &UplinkOptions) -> Result<Trunk, String> {
     let links = Links::open().map_err(text)?;
     let bridge = bridge_of(uplink, options).ok_or("the uplink has no bridge")?;
     for port in options.interface.as_ref().into_iter().chain([&name]) {
+        if *port == name {
+            links.defer_to_bridge(port, &bridge).await.map_err(|error| with_causes(&error))?;
+        }
         links.enslave(port, &bridge).await.map_err(|error| with_causes(&error))?;
     }
     Ok(tap)

@@ -31,6 +31,8 @@ use std::pin::pin;
 
 /// The `arp_ignore` value that disables all ARP replies.
 const ARP_IGNORE_ALL: i32 = 8;
+/// Leaves the operator room to raise the MTU of a NIC later.
+const JUMBO_MTU: u32 = 9216;
 
 pub struct Links {
     handle: Handle,
@@ -85,6 +87,25 @@ impl Links {
         };
         let port = self.find(interface).await.map_err(cannot("find", interface))?;
         self.join(interface, &port, index, &[]).await
+    }
+
+    /// Prepares an interface of berth for the operator's bridge, which takes the lowest MAC address and MTU of its ports.
+    pub(crate) async fn defer_to_bridge(
+        &self,
+        name: &str,
+        bridge: &str,
+    ) -> Result<(), LinkSetupError> {
+        let port = self.find(name).await.map_err(cannot("find", name))?;
+        let Some(bridge) = self.find(bridge).await.ok().filter(|it| port.bridge != Some(it.index))
+        else {
+            return Ok(());
+        };
+        let all = ObservedLinks::read(&self.handle).await.map_err(cannot("read", "list"))?;
+        let has_ports = all.links.values().any(|it| it.bridge == Some(bridge.index));
+        let mtu = if has_ports { bridge.mtu.max(JUMBO_MTU) } else { bridge.mtu };
+        let address = [[0xfe, 0xff, 0xff], rand::random()].concat();
+        let link = LinkUnspec::new_with_index(port.index).address(address).mtu(mtu).build();
+        self.handle.link().change(link).execute().await.map_err(cannot("set up", name))
     }
 
     /// Removes the bridges that a previous switch process left behind, unless a VM is attached to
@@ -142,15 +163,17 @@ impl Links {
             Some(link) if link.is_up => link.index,
             Some(_) | None => self.ensure_bridge(name).await?,
         };
-        let mut ports = BTreeMap::new();
+        let (mut ports, mut first) = (BTreeMap::new(), Ok(()));
         for (name, port) in &bridge.ports {
             if let Some(link) = self.ensure_port(name, port, bridge, observed).await? {
-                self.join(name, &link, index, &options(port)).await?;
-                ports.insert(name.as_str(), (link.index, port));
+                // A bridge holds 1,023 ports. One more must not stop the updates for the others.
+                let joined = self.join(name, &link, index, &options(port)).await;
+                ports.extend(joined.is_ok().then_some((name.as_str(), (link.index, port))));
+                first = first.and(joined);
             }
         }
         self.set_macs(name, index, bridge, &ports, observed).await?;
-        self.set_neighbours(name, index, bridge, observed).await
+        self.set_neighbours(name, index, bridge, observed).await.and(first)
     }
 
     /// Creates a bridge if it is missing, brings it up and returns its index.
@@ -200,6 +223,7 @@ impl Links {
                     let created = self.handle.link().add(pair).execute().await;
                     created.map_err(cannot("make", name))?;
                 }
+                self.defer_to_bridge(&far, host).await?;
                 let host = self.find(host).await.map_err(cannot("find", host))?;
                 let end = self.find(&far).await.map_err(cannot("find", &far))?;
                 self.join(&far, &end, host.index, &[]).await?;

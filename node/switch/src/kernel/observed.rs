@@ -35,6 +35,7 @@ pub struct ObservedLinks {
 pub struct ObservedLink {
     pub index: u32,
     pub is_up: bool,
+    pub mtu: u32,
     /// Index of the bridge that this interface is a port of.
     pub bridge: Option<u32>,
     /// The interface's bridge port options.
@@ -115,6 +116,8 @@ pub fn link(message: LinkMessage) -> Option<(String, ObservedLink)> {
     for attribute in message.attributes {
         if let LinkAttribute::IfName(text) = attribute {
             name = Some(text);
+        } else if let LinkAttribute::Mtu(mtu) = attribute {
+            link.mtu = mtu;
         } else if let LinkAttribute::Controller(bridge) = attribute {
             link.bridge = Some(bridge);
         } else if let LinkAttribute::LinkInfo(info) = attribute {

@@ -85,7 +85,7 @@ pub(super) struct Indexes {
     pub published: OrdMap<HostPort, Arc<PublishedPorts>>,
     /// For each protocol, a lower bound on the first host port that is free on all addresses. Only
     /// a search hint: replicas allocate the same port whatever its value is.
-    pub free_ports: OrdMap<Protocol, u16>,
+    pub free_ports: OrdMap<(Protocol, u16), u16>,
     /// The container VMs that are running or starting on each network, by address.
     pub neighbours: OrdMap<(NetworkId, Ipv4Addr), Arc<Neighbour>>,
     pub directory: DirectoryIndex,

@@ -121,7 +121,7 @@ pub fn arguments_from(
     args.machine(
         machine,
         &plan.name(),
-        &plan.cpu_model,
+        (&plan.cpu_model, plan.memory),
         &plan.numa,
         TcgOptions::of_guest(plan.memory),
     );
@@ -150,7 +150,13 @@ pub fn arguments_from(
 /// boots.
 pub fn probe_arguments(machine: &MachineConfig, listeners: ListenerFds) -> Vec<OsString> {
     let mut args = QemuArguments::default();
-    args.machine(machine, "berth-probe", "host", &[], TcgOptions::Boot);
+    args.machine(
+        machine,
+        "berth-probe",
+        ("host", COMPRESSED_KERNEL_MEMORY_MIN),
+        &[],
+        TcgOptions::Boot,
+    );
     args.kernel(machine, COMPRESSED_KERNEL_MEMORY_MIN);
     args.processors_and_memory(1, COMPRESSED_KERNEL_MEMORY_MIN, &[]);
     args.console_and_monitors(listeners);
@@ -188,7 +194,7 @@ pub fn template_arguments(
         MemoryBacking::Read(..) => TcgOptions::Clone,
         MemoryBacking::Loaded(_) => TcgOptions::of_guest(kind.memory),
     };
-    args.machine(machine, name, &kind.cpu_model, &[], tcg_options);
+    args.machine(machine, name, (&kind.cpu_model, kind.memory), &[], tcg_options);
     args.processors(kind.vcpus, 1);
     let mib = kind.memory.as_mib();
     args.pair("-m", format!("size={mib}M"));
@@ -261,7 +267,7 @@ impl QemuArguments {
         &mut self,
         machine: &MachineConfig,
         name: &str,
-        cpu_model: &str,
+        (cpu_model, memory): (&str, Bytes),
         numa: &[u16],
         tcg_options: TcgOptions,
     ) {
@@ -273,12 +279,12 @@ impl QemuArguments {
         self.pair("-accel", accelerator(machine.accelerator, tcg_options));
         // Name a single memory backend for the machine only without guest NUMA. With several NUMA
         // nodes, each `-numa` option names its own backend.
-        let memory = if numa.len() > 1 { "" } else { "memory-backend=ram," };
+        let backend = if numa.len() > 1 { "" } else { "memory-backend=ram," };
         // `mem-merge=off` disables kernel same-page merging (KSM), which would let one tenant
         // detect the contents of another tenant's memory.
         let devices = "sata=off,smm=off,vmport=off,usb=off,mem-merge=off";
-        self.pair("-machine", format!("{},{memory}{devices}", machine.machine_type));
-        self.pair("-cpu", cpu::option(cpu_model));
+        self.pair("-machine", format!("{},{backend}{devices}", machine.machine_type));
+        self.pair("-cpu", cpu::option(cpu_model) + cpu::address_bits(memory));
     }
 
     /// Prefers the compressed kernel, because only a self-decompressing kernel supports KASLR.

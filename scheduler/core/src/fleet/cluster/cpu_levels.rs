@@ -7,7 +7,7 @@
 
 use crate::fleet::admit::invalid;
 use crate::fleet::{ApplyContext, Fleet};
-use berth_model::cluster::cpu::{CPU_LEVEL_LABEL, CPU_PROTECTIONS_LABEL, CpuLevel};
+use berth_model::cluster::cpu::{CPU_LEVEL_LABEL, CPU_PROTECTIONS_LABEL, CpuLevel, OBSOLETE_FLAGS};
 use berth_model::event::Subject;
 use berth_model::{
     ChangedPart, Cluster, ClusterId, FeatureLevel, Host, HostFacts, HostId, Rejection,
@@ -35,7 +35,7 @@ impl Fleet {
         let Some(cluster) = self.cluster_with_level(cluster).filter(|_| is_new) else {
             return Ok(());
         };
-        match mismatch(cluster, facts) {
+        match mismatch(&self.without_obsolete_flags(cluster), facts) {
             Some(rule) if !self.may_lower(cluster, id, facts) => {
                 Err(invalid("host of this cluster", &facts.name, &rule))
             }
@@ -52,6 +52,8 @@ impl Fleet {
         let Some(cluster) = self.cluster_with_level(host.cluster) else { return };
         if self.cpu_mismatch(host).is_none() {
             self.raise_cpu_level(at, cluster.id);
+        } else if mismatch(&self.without_obsolete_flags(cluster), &host.facts).is_none() {
+            self.put_cpu_model(at, self.without_obsolete_flags(cluster));
         } else if self.may_lower(cluster, id, &host.facts) {
             self.follow_weakest_host(at, cluster.id);
         } else {
@@ -154,7 +156,20 @@ impl Fleet {
 
     fn shared_protections(&self, cluster: ClusterId) -> BTreeSet<&str> {
         let hosts = self.hosts_of(cluster).filter(|host| host.facts.cpu_level().is_some());
-        hosts.map(|host| host.facts.cpu_protections()).reduce(|a, b| &a & &b).unwrap_or_default()
+        let mut all = hosts
+            .map(|host| host.facts.cpu_protections())
+            .reduce(|a, b| &a & &b)
+            .unwrap_or_default();
+        all.retain(|flag| !(self.has_safeguards() && OBSOLETE_FLAGS.contains(flag)));
+        all
+    }
+
+    fn without_obsolete_flags(&self, before: &Cluster) -> Cluster {
+        let mut cluster = before.clone();
+        if self.has_safeguards() && before.checks_cpu_flags() {
+            put_protections(&mut cluster, &before.cpu_protections() - &OBSOLETE_FLAGS.into());
+        }
+        cluster
     }
 
     fn host_cpu_levels(&self, cluster: ClusterId) -> impl Iterator<Item = CpuLevel> {
@@ -415,5 +430,32 @@ mod tests {
         cell.fleet = Fleet::decode(&cell.fleet.encode()).unwrap();
         join(&mut cell, 2, V2).unwrap();
         assert!(cell.fleet.host(host_id(2)).unwrap().maintenance);
+    }
+
+    /// The flags are those of the KVM hosts in Firecracker's CPU fingerprints.
+    #[test]
+    fn each_newer_intel_server_joins_a_busy_cluster_of_an_older_one() {
+        let skylake = "pcid,invpcid,smep,smap,rdrand,stibp,spec-ctrl,ssbd,md-clear,arch-capabilities,pschange-mc-no,gds-no,rfds-no";
+        let later = format!("{skylake},rdctl-no,ibrs-all,mds-no,sbdr-ssdp-no,psdp-no");
+        // Cascade Lake and Ice Lake, Sapphire Rapids, Granite Rapids.
+        let [ice, sapphire, granite] =
+            ["fb-clear", "fbsdp-no", "fbsdp-no,pbrsb-no"].map(|it| format!("{later},{it}"));
+        let all = [skylake.to_owned(), ice, sapphire, granite];
+        let join = |cell: &mut Cell, n, flags: &String| {
+            let mut facts = Box::new(facts_with(n, V4));
+            facts.labels.insert(CPU_PROTECTIONS_LABEL.to_owned(), flags.clone());
+            cell.apply(CommandBody::HostSeen { host: host_id(n), facts })
+        };
+        for (old, new, is_upgraded) in (0..32).map(|it| (it % 4, it / 4 % 4, it < 16)) {
+            let mut cell = cell(&[]);
+            if is_upgraded {
+                cell.fleet.feature_level = FeatureLevel::SERVICES;
+            }
+            join(&mut cell, 1, &all[old]).unwrap();
+            cell.fleet.feature_level = FeatureLevel::NEWEST;
+            cell.run(1, 1);
+            assert_eq!(join(&mut cell, 2, &all[new]).is_ok(), new >= old, "{old}, {new}");
+            assert!(cell.fleet.hosts().all(|it| !it.maintenance));
+        }
     }
 }

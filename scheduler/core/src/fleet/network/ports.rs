@@ -27,8 +27,9 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-/// Linux's default ephemeral port range, used when the client requests no host port.
-const EPHEMERAL_PORTS: (u16, u16) = (32_768, 60_999);
+/// The ranges for a client that requests no host port. Linux's ephemeral range comes last, because an outgoing
+/// connection of a host may have such a port. Below feature level 15, it is the only range.
+const AUTOMATIC_PORTS: [(u16, u16); 3] = [(30_000, 32_767), (61_000, 65_535), (32_768, 60_999)];
 /// An endpoint that lists no clusters has its ports served by all hosts only if the cell had at most
 /// this many clusters when the endpoint was created.
 const CELL_WIDE_CLUSTERS_MAX: usize = 8;
@@ -98,7 +99,8 @@ impl Indexes {
     /// `port` can be allocated again.
     pub fn port_freed(&mut self, port: u16) {
         for protocol in [Protocol::Tcp, Protocol::Udp] {
-            let free = self.free_ports.get_mut(&protocol).filter(|_| port >= EPHEMERAL_PORTS.0);
+            let range = AUTOMATIC_PORTS.iter().find(|it| (it.0..=it.1).contains(&port));
+            let free = range.and_then(|it| self.free_ports.get_mut(&(protocol, it.0)));
             if let Some(free) = free {
                 *free = port.min(*free);
             }
@@ -197,8 +199,28 @@ impl Fleet {
         if !self.reserved_ports(holder.1).is_empty() {
             return self.search_port(holder, port, own);
         }
-        let from = self.first_free(holder.0, port);
-        self.free_port(holder, port, from, own)
+        let (preferred, last) = self.ranges(port);
+        for range in preferred {
+            if let Some(Ok(found)) = self
+                .first_free(holder.0, port, *range)
+                .map(|from| self.free_port(holder, port, (*range, from), own))
+            {
+                return Ok(found);
+            }
+        }
+        let from = self.first_free(holder.0, port, last).unwrap_or(last.0);
+        self.free_port(holder, port, (last, from), own)
+    }
+
+    /// Returns the ranges to try first, and the last range.
+    fn ranges(&self, port: &PublishedPort) -> (&'static [(u16, u16)], (u16, u16)) {
+        match port.among {
+            (0, 0) => (
+                if self.has_safeguards() { &AUTOMATIC_PORTS[..2] } else { &[] },
+                AUTOMATIC_PORTS[2],
+            ),
+            among => (&[], among),
+        }
     }
 
     /// Like [`Self::allocate_port`], without the search hint.
@@ -209,7 +231,12 @@ impl Fleet {
         own: &[PublishedPort],
     ) -> Result<u16, Rejection> {
         match self.reserved_ports(holder.1) {
-            [] => self.free_port(holder, port, range(port).0, own),
+            [] => {
+                let ((preferred, last), search) = (self.ranges(port), |it: (u16, u16)| {
+                    self.free_port(holder, port, (it, it.0), own)
+                });
+                preferred.iter().find_map(|it| search(*it).ok()).map_or_else(|| search(last), Ok)
+            }
             reserved => self.free_reserved_port(holder, port, reserved, own),
         }
     }
@@ -260,7 +287,12 @@ impl Fleet {
         let (wanted, mut refusal) = (PortRange { first, last }, None);
         for range in reserved.iter().filter(|range| range.overlaps(wanted)) {
             let among = (first.max(range.first), last.min(range.last));
-            match self.free_port(holder, &PublishedPort { among, ..port.clone() }, among.0, own) {
+            match self.free_port(
+                holder,
+                &PublishedPort { among, ..port.clone() },
+                (among, among.0),
+                own,
+            ) {
                 Ok(taken) => return Ok(taken),
                 Err(taken) => refusal = Some(taken),
             }
@@ -283,18 +315,22 @@ impl Fleet {
     /// Returns the port at which the search for a free port starts. For the common case, any port
     /// on the wildcard address, the search resumes where the last search ended, so that many
     /// allocations stay fast.
-    fn first_free(&mut self, id: ContainerId, port: &PublishedPort) -> u16 {
+    fn first_free(
+        &mut self,
+        id: ContainerId,
+        port: &PublishedPort,
+        (first, last): (u16, u16),
+    ) -> Option<u16> {
         if port.among != (0, 0) || !port.address.is_unspecified() {
-            return range(port).0;
+            return Some(first);
         }
-        let known =
-            self.indexes.free_ports.get(&port.protocol).copied().unwrap_or(EPHEMERAL_PORTS.0);
+        let known = self.indexes.free_ports.get(&(port.protocol, first)).copied().unwrap_or(first);
         let is_free = |taken: &u16| {
             let wanted = HostPort { port: *taken, ..host_port(port) };
             !self.is_own_port(*taken) && self.port_holder(id, &wanted).is_none()
         };
-        let free = (known..=EPHEMERAL_PORTS.1).find(is_free).unwrap_or(EPHEMERAL_PORTS.1 + 1);
-        self.indexes.free_ports.insert(port.protocol, free);
+        let free = (known..=last).find(is_free);
+        self.indexes.free_ports.insert((port.protocol, first), free.unwrap_or(last));
         free
     }
 
@@ -306,10 +342,9 @@ impl Fleet {
         &self,
         (id, endpoint): Holder,
         port: &PublishedPort,
-        from: u16,
+        ((first, last), from): ((u16, u16), u16),
         own: &[PublishedPort],
     ) -> Result<u16, Rejection> {
-        let (first, last) = range(port);
         let alike = |other: &&PublishedPort| {
             (other.protocol, other.among) == (port.protocol, port.among)
                 && (first..=last).contains(&other.taken)
@@ -436,11 +471,6 @@ impl Fleet {
             }
         }
     }
-}
-
-/// Returns the range from which the host port is allocated.
-fn range(port: &PublishedPort) -> (u16, u16) {
-    if port.among == (0, 0) { EPHEMERAL_PORTS } else { port.among }
 }
 
 pub(in crate::fleet) fn host_port(port: &PublishedPort) -> HostPort {

@@ -137,3 +137,24 @@ fn endpoint_scales_to_two_thousand_networks() {
     assert_eq!(fleet.network(id(2_000)).unwrap().subnet.to_string(), "10.135.177.0/24");
     fleet.check_invariants().unwrap();
 }
+
+#[test]
+fn automatic_ports_use_the_ephemeral_range_last() {
+    let mut cell = Cell::with_networks(2);
+    cell.raise_level(berth_model::FeatureLevel::NEWEST);
+    let full = (30_001..=32_767).chain(61_000..=65_534);
+    for port in full.map(|port| berth_model::network::HostPort {
+        port,
+        protocol: berth_model::Protocol::Tcp,
+        address: std::net::Ipv4Addr::UNSPECIFIED,
+    }) {
+        cell.fleet.indexes.hold_port(port, vm_id(9), crate::fleet::ServingClusters::All);
+    }
+    let mut own = Vec::new();
+    for expected in [30_000, 65_535, 32_768] {
+        let taken =
+            cell.fleet.allocate_service_port((vm_id(1), ENDPOINT), &port(0, 0), &own).unwrap();
+        assert_eq!(taken, expected);
+        own.push(PublishedPort { taken, ..port(0, 0) });
+    }
+}
