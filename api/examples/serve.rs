@@ -102,6 +102,8 @@ async fn create_example_objects(cell: &Cell, size: Size) {
     }
     let body = json!({"name": "spare", "grant": {"kind": "api", "role": "viewer"}});
     post(cell, "/v1/tokens", body).await;
+    post(cell, "/v1/tokens", json!({"name": "leaver", "grant": {"kind": "api", "role": "viewer"}}))
+        .await;
     create_join_token(cell).await;
     create_reservations(cell).await;
     set_up_migrations(cell, size).await;

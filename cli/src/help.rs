@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 
 /// Every visible subcommand is in exactly one group.
 pub const GROUPS: &[(&str, &[&str])] = &[
-    ("Set up", &["init", "join", "context", "doctor", "assets", "up", "down"]),
+    ("Set up", &["init", "join", "readdress", "context", "doctor", "assets", "up", "down"]),
     (
         "Inspect",
         &["status", "ui", "get", "describe", "events", "incident", "monitoring", "support-bundle"],
@@ -23,7 +23,7 @@ pub const GROUPS: &[(&str, &[&str])] = &[
     ("Replicas and secrets", &["service", "secret"]),
     ("Declarative settings", &["apply", "export"]),
     ("Storage and networks", &["datastore", "volume", "volume-store", "replaced-disk", "network"]),
-    ("Access", &["endpoint", "token", "ca", "secret-key", "audit"]),
+    ("Access", &["endpoint", "user", "token", "ca", "secret-key", "audit"]),
     ("Schedulers and backups", &["replica", "backup", "restore", "recover", "hold"]),
     ("Services", &["scheduler", "node", "keeper", "switch", "config"]),
     ("Other", &["bench", "simulate", "completions", "version"]),

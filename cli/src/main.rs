@@ -35,6 +35,7 @@ struct Arguments {
 enum Verb {
     Init(Box<setup::init::Arguments>),
     Join(Box<setup::join::Arguments>),
+    Readdress(setup::readdress::Arguments),
     Doctor(doctor::Arguments),
     Context {
         #[command(subcommand)]
@@ -140,7 +141,7 @@ enum Verb {
         #[command(subcommand)]
         verb: verbs::cluster::operate::ClusterVerb,
     },
-    /// Drain, maintain and forget datastores.
+    /// Add, drain, maintain and forget datastores.
     Datastore {
         #[command(subcommand)]
         verb: verbs::cluster::operate::DatastoreVerb,
@@ -188,6 +189,10 @@ enum Verb {
     Token {
         #[command(subcommand)]
         verb: verbs::auth::token::Verb,
+    },
+    User {
+        #[command(subcommand)]
+        verb: verbs::auth::user::Verb,
     },
     #[cfg(feature = "bench")]
     Bench {
@@ -449,7 +454,11 @@ fn run(arguments: Arguments) -> Result<()> {
         Verb::Init(arguments) => verb(start_logging("warn"), setup::init::run(*arguments)),
         Verb::Join(arguments) => verb(start_logging("warn"), setup::join::run(*arguments)),
         Verb::Doctor(arguments) => verb(start_logging("warn"), doctor::run(arguments)),
-        Verb::Context { verb } => setup::context::run(verb),
+        Verb::Context { verb: context } => {
+            verb(start_logging("warn"), setup::context::run(context))
+        }
+        Verb::Readdress(arguments) => verb(start_logging("warn"), setup::readdress::run(arguments)),
+        Verb::User { verb: user } => verb(start_logging("warn"), verbs::auth::user::run(user)),
         Verb::SecretKey { verb } => setup::secret_key::run(verb),
         Verb::Assets(arguments) => setup::assets::run(&arguments),
         Verb::ShutdownHook { config, flush } => {

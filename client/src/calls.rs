@@ -377,13 +377,23 @@ impl Client {
         &self,
         request: &JoinRequest,
     ) -> Result<(JoinedView, Option<String>), ClientError> {
+        self.join_replacing(request, None).await
+    }
+
+    /// Like [`Self::join_with_keys`]. With `host`, the machine takes the identity of that lost host.
+    pub async fn join_replacing(
+        &self,
+        request: &JoinRequest,
+        host: Option<&str>,
+    ) -> Result<(JoinedView, Option<String>), ClientError> {
         #[derive(serde::Deserialize)]
         struct JoinResponse {
             #[serde(flatten)]
             joined: JoinedView,
             secret_keys: Option<String>,
         }
-        let response: JoinResponse = self.post_once("/v1/join", request).await?;
+        let query = host.map(|it| format!("?replace={}", segment(it))).unwrap_or_default();
+        let response: JoinResponse = self.post_once(&format!("/v1/join{query}"), request).await?;
         Ok((response.joined, response.secret_keys))
     }
 

@@ -21,6 +21,7 @@ mod calls;
 mod cell_plan;
 mod clusters;
 mod containers;
+mod credentials;
 mod error;
 mod events;
 mod exec;
@@ -47,6 +48,7 @@ mod volumes;
 
 pub use access::Security;
 pub use berth_model::view;
+pub use credentials::CertificateOptions;
 pub use error::ClientError;
 pub use events::{EventsOptions, EventsQuery};
 pub use exec::{TerminalOutput, TerminalReceiver, TerminalSender};
@@ -77,6 +79,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(330);
 /// scheduler first queues and then delays until the cell has a leader.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
+const SCHEDULERS_HEADER: &str = "berth-schedulers";
+
 /// A client of the `/v1` API. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Client {
@@ -88,6 +92,7 @@ pub struct Client {
     stale: bool,
     /// Timeout for a scheduler to start responding to a read.
     read_timeout: Duration,
+    on_schedulers: Option<fn(&str, &[&str])>,
 }
 
 /// The kind of a request, which determines when the request may be retried on another scheduler.
@@ -134,13 +139,26 @@ impl Client {
             .user_agent(concat!("berth-client/", env!("CARGO_PKG_VERSION")));
         builder = builder.use_preconfigured_tls(security.config().map_err(ClientError::Tls)?);
         let http = builder.build().map_err(ClientError::Setup)?;
-        Ok(Self { http, servers, authorization: None, stale: false, read_timeout: READ_TIMEOUT })
+        Ok(Self {
+            http,
+            servers,
+            authorization: None,
+            stale: false,
+            read_timeout: READ_TIMEOUT,
+            on_schedulers: None,
+        })
     }
 
     /// Makes reads of the cell and of single objects accept the queried scheduler's possibly stale
     /// state, which works even without a leader. Lists use [`ListQuery::stale`] instead.
     pub fn reading_stale(self) -> Self {
         Self { stale: true, ..self }
+    }
+
+    /// Calls `observer` after a response, with the URL that has responded and the URLs of all schedulers.
+    #[must_use]
+    pub fn on_schedulers(self, observer: fn(&str, &[&str])) -> Self {
+        Self { on_schedulers: Some(observer), ..self }
     }
 
     /// Sends the request to each scheduler in turn until a scheduler can serve it.
@@ -170,6 +188,9 @@ impl Client {
             if let Some(authorization) = &self.authorization {
                 request = request.header(AUTHORIZATION, authorization.clone());
             }
+            if self.on_schedulers.is_some() {
+                request = request.header(SCHEDULERS_HEADER, "list");
+            }
             let result = tokio::select! {
                 biased;
                 result = server.send(customize(request)) => result,
@@ -180,6 +201,13 @@ impl Client {
                     Err(ClientError::Silent(url.clone()))
                 }
             };
+            let listed = result
+                .as_ref()
+                .ok()
+                .and_then(|it| it.headers().get(SCHEDULERS_HEADER)?.to_str().ok());
+            if let Some((observer, listed)) = self.on_schedulers.zip(listed) {
+                observer(url, &Vec::from_iter(listed.split_terminator(',')));
+            }
             match result {
                 Err(error) if error.is_server_unavailable() => {
                     let is_final = match kind {

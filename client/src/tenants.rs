@@ -55,6 +55,21 @@ impl Client {
     /// Returns the audit log of the first scheduler that responds. Each replica keeps its own log;
     /// see [`Client::each`].
     pub async fn audit(&self, query: &AuditQuery) -> Result<AuditView, ClientError> {
+        self.read_audit(query).await
+    }
+
+    /// Like [`Self::audit`], with the names of the users.
+    pub async fn named_audit(
+        &self,
+        query: &AuditQuery,
+    ) -> Result<crate::view::NamedAuditView, ClientError> {
+        self.read_audit(query).await
+    }
+
+    async fn read_audit<T: serde::de::DeserializeOwned>(
+        &self,
+        query: &AuditQuery,
+    ) -> Result<T, ClientError> {
         let parameters = [
             ("endpoint", query.endpoint.clone()),
             ("principal", query.principal.clone()),

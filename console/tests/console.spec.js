@@ -8,7 +8,7 @@ test("every page loads from its URL and shows the cell's data", async ({ page, c
   // The datastores are on this machine's disk, which may be nearly full.
   const { alarm } = await cell.get(`/v1/datastores/${datastore}`);
   const pages = {
-    "": [alarm ? "Warning" : "Healthy", "6 connected", "20 running", "3 of 3", "no-cell-backups"],
+    "": [alarm ? "Warning" : "Healthy", "6 connected", "20 running", "3 of 3", "local-cell-backups"],
     clusters: ["east", "west"],
     "clusters/east": ["checkout", "Imbalance between hosts", "No incidents"],
     hosts: ["h6"],

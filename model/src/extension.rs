@@ -4,6 +4,7 @@
 //! tagged, so a new one needs neither a new command nor a new snapshot version.
 
 use crate::Resources;
+use crate::auth::credentials::{Certificates, Signing};
 use crate::cell_balancing::CellBalancing;
 use crate::container::disk_limits::DiskLimits;
 use crate::feature_level::FeatureLevel;
@@ -125,6 +126,8 @@ settings! {
     QuotaClaim(Resources): SAFEGUARDS for [Record::ContainerVm(_)];
     SchedulerReports(Arc<BTreeMap<u64, SchedulerReport>>): SAFEGUARDS for [Record::Cell];
     KnownBackups(Arc<KnownBackups>): SAFEGUARDS for [Record::Volume(_)];
+    Certificates(Arc<Certificates>): SAFEGUARDS for [Record::Cell];
+    Signing(Signing): SAFEGUARDS for [Record::Cell];
 }
 
 impl Setting {
@@ -261,6 +264,14 @@ impl Extension {
 
     pub fn known_backups(&self) -> Option<&KnownBackups> {
         value!(self, KnownBackups).map(AsRef::as_ref)
+    }
+
+    pub fn certificates(&self) -> Option<&Certificates> {
+        value!(self, Certificates).map(AsRef::as_ref)
+    }
+
+    pub fn signing(&self) -> Option<&Signing> {
+        value!(self, Signing)
     }
 
     pub fn task(&self) -> Option<&Task> {

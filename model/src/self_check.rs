@@ -20,7 +20,9 @@ pub const PAUSED_LABEL: &str = "berth.problem.paused";
 
 /// Clocks that differ by more count as wrong.
 pub const CLOCK_TOLERANCE_MS: u64 = 60_000;
-const EXPIRY_WARNING_MS: u64 = 30 * 86_400_000;
+/// A rotation of the CA takes planning.
+pub const AUTHORITY_WARNING_MS: u64 = 180 * 86_400_000;
+pub const EXPIRY_WARNING_MS: u64 = 30 * 86_400_000;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SchedulerReport {
@@ -45,6 +47,10 @@ pub enum SchedulerProblem {
     },
     /// At its current rate, the datastore is full within six hours.
     DatastoreFilling(DatastoreId),
+    AuthorityExpiring,
+    /// The next two are risks at most, depending on the other schedulers.
+    NoAuthorityKey,
+    BackupsLocal,
 }
 
 pub const fn is_expiring(expires_at_ms: u64, now: Timestamp) -> bool {

@@ -60,7 +60,29 @@ pub(crate) enum BatchError {
     Codec(#[from] CodecError),
 }
 
+/// The context of an entry whose timestamp counts even if it is earlier than the last.
+pub(crate) const REWINDS: &[u8] = &[1];
+
 impl Batch {
+    /// Applies the commands of `entry`, and updates `time_ms` to their time. Returns their responses.
+    pub(crate) fn apply(
+        &self,
+        entry: &raft::eraftpb::Entry,
+        time_ms: &mut u64,
+        machine: &mut impl crate::StateMachine,
+    ) -> Vec<Vec<u8>> {
+        if &entry.context[..] == REWINDS && self.time_ms < *time_ms {
+            *time_ms = self.time_ms;
+            machine.rewind(entry.index, self.time_ms);
+        }
+        // A new leader may have timestamped this entry before it applied an earlier entry with a later timestamp.
+        *time_ms = self.time_ms.max(*time_ms);
+        self.commands
+            .iter()
+            .map(|command| machine.apply(entry.index, *time_ms, &command.0))
+            .collect()
+    }
+
     pub(crate) fn encode(&self) -> Vec<u8> {
         envelope::seal(FORMAT, VERSION, &codec::encode(self))
     }

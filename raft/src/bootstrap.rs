@@ -155,10 +155,7 @@ pub fn last_state(
                 continue;
             }
             let batch = Batch::decode(&entry.data).map_err(|error| unreadable(&error))?;
-            group.time_ms = group.time_ms.max(batch.time_ms);
-            for command in &batch.commands {
-                machine.apply(entry.index, group.time_ms, &command.0);
-            }
+            batch.apply(&entry, &mut group.time_ms, machine);
         }
     }
     Ok(group)

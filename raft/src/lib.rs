@@ -38,7 +38,7 @@ mod snapshots;
 mod status;
 pub mod stepped;
 
-pub use clock::Moment;
+pub use clock::{Moment, group_time_ms};
 pub use group::{Group, GroupError, PeerProgress};
 pub use handle::{Applied, ProposeError, ReadError, ReplicaHandle, Urgency};
 pub use machine::StateMachine;

@@ -9,8 +9,16 @@ pub trait StateMachine: Send + 'static {
     /// refusal is also a response. The result must be identical on every replica.
     ///
     /// The commands of one entry are applied in order, with the same index. `time_ms` is the
-    /// leader's timestamp and never decreases.
+    /// leader's timestamp, and decreases only with [`Self::rewind`].
     fn apply(&mut self, index: u64, time_ms: u64, command: &[u8]) -> Vec<u8>;
+
+    /// Whether every replica implements [`Self::rewind`]. Otherwise the time stands still until a corrected clock reaches it.
+    fn can_rewind(&self) -> bool {
+        false
+    }
+
+    /// Sets the time back before the entry at `index`, because the clocks have been corrected.
+    fn rewind(&mut self, _index: u64, _time_ms: u64) {}
 
     /// Called when all entries up to `index` are applied. Publishes the new state to readers.
     fn applied(&mut self, index: u64);

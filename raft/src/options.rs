@@ -20,6 +20,9 @@ pub struct Options {
     /// Once a log exists, the log determines the membership. This map then only overrides
     /// addresses, so that hosts can change their addresses.
     pub peers: BTreeMap<ReplicaId, SocketAddr>,
+    /// Addresses that are newer than the log, including this replica's own. `peers` overrides them. A member that
+    /// connects replaces its entry.
+    pub moved: BTreeMap<ReplicaId, SocketAddr>,
     pub listen: SocketAddr,
     /// Dedicated directory for this replica's log and snapshots.
     pub directory: PathBuf,
@@ -90,6 +93,7 @@ impl Options {
         Self {
             id,
             peers,
+            moved: BTreeMap::new(),
             listen,
             directory,
             tick: Duration::from_millis(50),

@@ -239,8 +239,9 @@ impl<M: StateMachine> OpenedReplica<M> {
         let (queue, inbox) = channel();
         let inbox_sender = Inbox::new(queue);
         let members = durable.members.clone();
-        let (members_sender, members_receiver) =
-            watch::channel(members.clone().with_addresses(&options.peers));
+        let (members_sender, members_receiver) = watch::channel(
+            members.clone().with_addresses(&options.moved).with_addresses(&options.peers),
+        );
         let (outbox, queues) = Outbox::new(metrics.clone());
         let addresses = members_receiver.borrow().addresses.clone();
         outbox.set_peers(addresses.iter().filter(|(peer, _)| **peer != options.id));

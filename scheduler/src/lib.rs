@@ -16,6 +16,7 @@ pub mod options;
 pub mod protection;
 pub mod secret_keys;
 
+pub use actor::clock::wall as cell_time;
 pub use actor::handle::{
     Accepted, Consistency, ReadError, Reading, Request, Scheduler, SubmitError,
 };

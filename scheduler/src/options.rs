@@ -50,6 +50,10 @@ pub struct Options {
     pub space: SpaceOptions,
     /// Scheduled backups, which the replicas write in turn. `None` disables them.
     pub backup: Option<BackupOptions>,
+    /// Whether the backups are in the default directory, beside the log.
+    pub has_local_backups: bool,
+    /// The directory in which this scheduler has the CA, if it can sign.
+    pub authority: Option<std::path::PathBuf>,
     /// The keys that encrypt secrets. Without a key, only configs work.
     pub key_file: KeyFile,
     /// Clusters and endpoints that the first leader of a new cell creates. The cell's id is taken
@@ -140,6 +144,8 @@ impl Options {
             max_hold: None,
             space: SpaceOptions::default(),
             backup: None,
+            has_local_backups: false,
+            authority: None,
             key_file: KeyFile::default(),
             bootstrap,
         }

@@ -106,7 +106,7 @@ fn join_commands(printed: &str) -> Vec<Vec<&str>> {
 
 #[test]
 fn init_and_join_create_cell_that_docker_reaches_over_tls() {
-    let [first, host, second, third] = [30_000, 30_100, 30_200, 30_300].map(Machine::new);
+    let [first, host, second, third] = [30_700, 30_100, 30_200, 30_300].map(Machine::new);
     let printed = first.set_up(&["init", "--name", "h1"], &HOST).expect_success("init");
     let [as_host, as_second, as_third] = &join_commands(&printed)[..] else { panic!("{printed}") };
     host.set_up(as_host, &["--name", "h2", HOST[0], HOST[1]]).expect_success("a host joins");
@@ -152,7 +152,8 @@ fn init_and_join_create_cell_that_docker_reaches_over_tls() {
 
     refused(&first.set_up(&["init"], &[]), "already has a cell");
     refused(&host.set_up(as_host, &[]), "has already joined");
-    refused(&second.local(&["context", "create"]), "authority");
+    second.local(&["context", "create"]).expect_success("every scheduler signs");
+    refused(&host.local(&["context", "create"]), "authority");
     host.stop("keeper");
     host.stop("node");
     let diagnosis = host.local(&["doctor"]);

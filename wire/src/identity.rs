@@ -12,6 +12,8 @@ use std::str::FromStr;
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 const SCHEME: &str = "berth://";
+/// Starts a second URI, with the name of the person who holds a tenant's certificate.
+pub(crate) const HOLDER_SCHEME: &str = "berth-holder:";
 
 /// The role of a certificate's subject in its cell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -77,6 +79,8 @@ pub struct Peer {
     /// Issue time of the certificate in Unix milliseconds, by the CA machine's clock. 0 if the
     /// certificate does not record it.
     pub issued_at_ms: u64,
+    pub expires_at_ms: u64,
+    pub holder: Option<String>,
 }
 
 /// An error from parsing or authorizing a peer's identity.
@@ -137,7 +141,23 @@ impl Peer {
         let (_, parsed) =
             X509Certificate::from_der(certificate).map_err(|_| IdentityError::Unreadable)?;
         let issued_at_ms = serial::issued_at_ms(parsed.raw_serial());
-        Ok(Self { identity: Identity::read(&parsed)?, issued_at_ms })
+        let expires_at_ms =
+            u64::try_from(parsed.validity().not_after.timestamp()).unwrap_or(0) * 1000;
+        let names = parsed.subject_alternative_name().ok().flatten();
+        let holder = names.iter().flat_map(|it| &it.value.general_names).find_map(|name| {
+            let GeneralName::URI(uri) = name else { return None };
+            uri.strip_prefix(HOLDER_SCHEME).filter(|it| is_word(it)).map(str::to_owned)
+        });
+        Ok(Self { identity: Identity::read(&parsed)?, issued_at_ms, expires_at_ms, holder })
+    }
+
+    /// Reads the first certificate of a PEM text, without verifying it.
+    pub fn from_pem(pem: &str) -> Result<Self, IdentityError> {
+        use rustls_pki_types::pem::PemObject as _;
+        Self::from_certificate(
+            &CertificateDer::from_pem_slice(pem.as_bytes())
+                .map_err(|_| IdentityError::Unreadable)?,
+        )
     }
 
     /// Reads the peer's identity from the certificate chain of a completed TLS handshake. The chain

@@ -164,6 +164,11 @@ impl Tls {
         self.inner.material.own_certificate.expires_at_ms()
     }
 
+    /// Returns the time at which the newest trusted CA expires, in Unix milliseconds.
+    pub fn authority_expires_at_ms(&self) -> u64 {
+        self.inner.material.authority_expires_at_ms
+    }
+
     /// Returns the days until the certificate expires, or `None` if it is not yet due for renewal.
     pub fn days_to_renew(&self, now_ms: u64) -> Option<u64> {
         let days = self.expires_at_ms().saturating_sub(now_ms) / (24 * 60 * 60 * 1000);
@@ -304,6 +309,7 @@ struct Material {
     own_certificate: Arc<OwnCertificate>,
     revoked: watch::Sender<Arc<Revoked>>,
     authorities_pem: String,
+    authority_expires_at_ms: u64,
     pin: Pin,
     roots: Arc<RootCertStore>,
     provider: Arc<CryptoProvider>,
@@ -320,6 +326,8 @@ impl Material {
         let authorities_pem = std::fs::read_to_string(&files.ca).map_err(|error| {
             TlsError::Unreadable { path: files.ca.clone(), source: pem::Error::Io(error) }
         })?;
+        let authority_expires_at_ms =
+            authorities.iter().filter_map(|it| expiry_ms(it).ok()).max().unwrap_or(0);
         for certificate in authorities {
             roots
                 .add(certificate)
@@ -328,9 +336,7 @@ impl Material {
         let roots = Arc::new(roots);
         let chain = read_certificates(&files.certificate)?;
         let own = chain.first().ok_or(TlsError::Empty { path: files.certificate.clone() })?;
-        let Peer { identity, issued_at_ms } = read_peer(&files.certificate)?;
-        let expires_at_ms = expiry_ms(own)
-            .map_err(|source| TlsError::Identity { path: files.certificate.clone(), source })?;
+        let Peer { identity, issued_at_ms, expires_at_ms, .. } = read_peer(&files.certificate)?;
         let key = PrivateKeyDer::from_pem_file(&files.key)
             .map_err(|source| TlsError::Unreadable { path: files.key.clone(), source })?;
         let client_chain =
@@ -354,6 +360,7 @@ impl Material {
             own_certificate: Arc::new(OwnCertificate::new(key, expires_at_ms)),
             revoked: watch::Sender::default(),
             authorities_pem,
+            authority_expires_at_ms,
             pin,
             roots,
             provider,

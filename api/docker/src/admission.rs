@@ -38,7 +38,17 @@ pub(super) async fn identify(
     throttled?;
     let caller = access::identify(scheduler, claim, Consistency::Linearizable).await?;
     record.set_caller(&scheduler.watch().borrow(), &caller);
+    access::note_use(scheduler, &peer.connection).await;
     Ok(caller)
+}
+
+pub(super) async fn check_credential(
+    docker: &Docker,
+    peer: &Peer,
+    request: &Request<Upload>,
+) -> Result<(), Denied> {
+    let claim = Claim::read(&peer.connection, |name| header(request, name))?;
+    access::identify(&docker.operations.scheduler, claim, Consistency::Stale).await.map(drop)
 }
 
 /// Authorizes the request, and returns the name of the endpoint (tenant) that it addresses.

@@ -81,7 +81,14 @@ async fn respond(
             return (None, answer::text(StatusCode::BAD_REQUEST, refused.message));
         }
         Err(refused) => {
-            return (None, answer::error(&DockerError::bad(refused.message)));
+            // After a refused ping, a client uses its own version. The credential is then the cause.
+            let denied = admission::check_credential(&docker, &peer, &request).await.err();
+            return (
+                None,
+                answer::error(
+                    &denied.map_or_else(|| DockerError::bad(refused.message), Into::into),
+                ),
+            );
         }
     };
     let Some(matched) = routes::find(request.method().as_str(), path) else {

@@ -12,7 +12,7 @@ use actix_web::http::StatusCode;
 use actix_web::{HttpMessage, HttpRequest, ResponseError, web};
 use berth_api_operations::access::RequiredAccess;
 use berth_api_operations::audit::{AuditRecord, LateOutcome};
-use berth_model::view::{AuditEntry, AuditView};
+use berth_model::view::{NamedAuditEntry, NamedAuditView};
 use berth_model::{Access, RequestId};
 use percent_encoding::percent_decode_str;
 
@@ -20,7 +20,7 @@ const LIMIT_DEFAULT: u64 = 100;
 const TEXT: ParameterType = ParameterType::Text { least: 1, most: 255, pattern: "^[!-~]+$" };
 const RESULTS: &[&str] = &["ok", "denied", "throttled", "failed", "interrupted"];
 /// Operations that use POST and change nothing.
-const QUERIES: [&str; 3] = ["/v1/what-if", "/v1/previews", "/v1/capacity"];
+const QUERIES: [&str; 4] = ["/v1/join/check", "/v1/what-if", "/v1/previews", "/v1/capacity"];
 
 pub const OPERATIONS: &[Operation] = &[Operation {
     verb: HttpMethod::Get,
@@ -35,7 +35,11 @@ pub const OPERATIONS: &[Operation] = &[Operation {
             "Filter by endpoint. A deleted endpoint is found by its name.",
             "default",
         ),
-        Parameter::query("principal", TEXT, "Filter by principal, or by the name of its token."),
+        Parameter::query(
+            "principal",
+            TEXT,
+            "Filter by principal, by user, or by the name of a token.",
+        ),
         Parameter::query("request_id", TEXT, "Filter by request id."),
         Parameter::query("result", ParameterType::Word(RESULTS), "Filter by result."),
         Parameter::query(
@@ -58,7 +62,7 @@ pub const OPERATIONS: &[Operation] = &[Operation {
     answers: &[ResponseSpec {
         status: 200,
         summary: "The entries, oldest first.",
-        content: &[Content::Json(schema_of::<AuditView>)],
+        content: &[Content::Json(schema_of::<NamedAuditView>)],
         etag: false,
     }],
     problems: &[ProblemKind::NotFound],
@@ -79,13 +83,13 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
     let [endpoint, principal, request, result] = ["endpoint", "principal", "request_id", "result"]
         .map(|name| call.text(name).map(str::to_owned));
     let times = call.number("since_ms").unwrap_or(0)..call.number("until_ms").unwrap_or(u64::MAX);
-    let matches = move |entry: &AuditEntry| {
+    let matches = move |NamedAuditEntry { entry, user }: &NamedAuditEntry| {
         times.contains(&entry.at_ms)
             && tenant_id.as_ref().is_none_or(|id| *id == entry.endpoint_id)
             && endpoint.as_ref().is_none_or(|it| *it == entry.endpoint || *it == entry.endpoint_id)
-            && principal
-                .as_ref()
-                .is_none_or(|it| *it == entry.principal || Some(it) == entry.token.as_ref())
+            && principal.as_ref().is_none_or(|it| {
+                *it == entry.principal || [entry.token.as_ref(), user.as_ref()].contains(&Some(it))
+            })
             && request.as_ref().is_none_or(|id| *id == entry.request_id)
             && result.as_ref().is_none_or(|result| *result == entry.result)
     };
@@ -98,7 +102,7 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
     let replica = log.replica();
     let read = web::block(move || {
         let _permit = permit;
-        log.newest(limit, matches)
+        log.newest_named(limit, matches)
     });
     let (items, more) = read.await.map_err(std::io::Error::other).flatten().map_err(|error| {
         tracing::error!(%error, "cannot read the audit log");
@@ -106,7 +110,7 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
     })?;
     let members = call.api.scheduler.group().await.members.addresses.len();
     let replicas = u32::try_from(members).unwrap_or(u32::MAX);
-    Ok(HttpResponse::Ok().json(AuditView {
+    Ok(HttpResponse::Ok().json(NamedAuditView {
         cell: show::cell_name(&fleet),
         replica,
         replicas,

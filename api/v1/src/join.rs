@@ -5,30 +5,29 @@
 //! is returned only after the use of the token is in the log. The private key never leaves the
 //! machine. An admin can also request a certificate for any subject, and a process can renew its
 //! own. A joining scheduler also gets the keys that encrypt secrets; a host never does.
-//!
-//! The CA key is not kept in memory. It is read for each request, so a rotation takes effect
-//! immediately.
 
 use super::call::Call;
 use super::errors::{Problem, ProblemKind};
 use super::middleware::PresentedCertificate;
 use super::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
+use super::parameter::{Parameter, ParameterType};
 use super::request::{WriteRequest, reading};
-use super::{revocations, self_service};
-use actix_web::{HttpResponse, web};
-use berth_api_operations::access::{Denied, RequiredAccess};
+use super::{revocations, self_service, signing};
+use actix_web::HttpResponse;
+use berth_api_operations::access::{self, Denied, RequiredAccess};
 use berth_api_operations::clock;
+use berth_model::auth::certificate::Certificate;
 use berth_model::auth::token::Joiner;
+use berth_model::availability::{Finding, Incident};
 use berth_model::command::{CommandBody, Principal};
 use berth_model::migration::MIGRATES_LABEL;
-use berth_model::view::{CertificateRequest, CertificateView, JoinRequest, JoinedView};
+use berth_model::view::{CertificateRequest, CertificateView, JoinRequest, JoinedView, bounds};
 use berth_model::{Access, Credential, EndpointId, Grant, HostId, Token};
 use berth_scheduler::Fleet;
-use berth_wire::pki::{Authority, PkiError};
+use berth_wire::pki::ISSUED_DAYS;
 use berth_wire::tls::{Identity, Role};
 use schemars::JsonSchema;
 use serde::Serialize;
-use std::path::PathBuf;
 
 pub const OPERATIONS: &[Operation] = &[
     Operation {
@@ -59,7 +58,11 @@ pub const OPERATIONS: &[Operation] = &[
         needs: RequiredAccess::Nothing,
         tag: "join",
         summary: "Exchange a join token and a signing request for a certificate.",
-        parameters: &[],
+        parameters: &[&[Parameter::query(
+            "replace",
+            ParameterType::Text { least: 1, most: 255, pattern: bounds::NAME },
+            "Take the identity of this lost host, and revoke its older certificates.",
+        )]],
         body: Some(Body {
             schema: schema_of::<JoinRequest>,
             required: true,
@@ -73,6 +76,7 @@ pub const OPERATIONS: &[Operation] = &[
         }],
         problems: &[
             ProblemKind::Unauthenticated,
+            ProblemKind::Conflict,
             ProblemKind::NotFound,
             ProblemKind::Contradiction,
             ProblemKind::NotSupported,
@@ -89,7 +93,22 @@ pub const OPERATIONS: &[Operation] = &[
         tag: "join",
         summary: "Issue a certificate. A caller that names its own subject gets a renewal with the \
                   same names and lifetime. Nodes and schedulers can only request renewals.",
-        parameters: &[],
+        parameters: &[&[
+            Parameter {
+                summary: "For an endpoint's certificate, the person or program that gets it.",
+                ..super::users::HOLDER
+            },
+            Parameter::query(
+                "days",
+                ParameterType::Number { least: 1, most: ISSUED_DAYS as u64 },
+                "The lifetime of a new certificate. A client then never gets a renewal.",
+            ),
+            Parameter::query(
+                "moved",
+                ParameterType::Truth,
+                "Add the request's source address to the renewal of a node or scheduler.",
+            ),
+        ]],
         body: Some(Body {
             schema: schema_of::<CertificateRequest>,
             required: true,
@@ -101,7 +120,12 @@ pub const OPERATIONS: &[Operation] = &[
             content: &[Content::Json(schema_of::<CertificateView>)],
             etag: false,
         }],
-        problems: &[ProblemKind::NotFound, ProblemKind::Contradiction, ProblemKind::NotSupported],
+        problems: &[
+            ProblemKind::NotFound,
+            ProblemKind::Contradiction,
+            ProblemKind::NotSupported,
+            ProblemKind::Unconfirmed,
+        ],
         links: &[],
         handler: handler!(issue),
     },
@@ -128,17 +152,22 @@ async fn join(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let (token, process) = join_token(&reading.fleet, &body.token)?;
     let (id, is_scheduler) = (token.id, matches!(process, Joiner::Replica(_)));
-    let directory = authority_directory(&call)?;
-    let identity = identity(call.api.tls.identity().cell.clone(), process);
-    // Put the IP address from which the joining machine connected into its certificate, because
-    // curl and Prometheus check the server's address against the certificate. Never include a name
-    // that the client chooses.
-    let address = call.request.peer_addr().map(|peer| peer.ip().to_string());
-    let names: Vec<String> = address.into_iter().collect();
-    let request = body.signing_request;
-    let signed =
-        web::block(move || issue_join_certificate(directory, identity, &names, &request)).await;
-    let mut view = signed.map_err(shutting_down)??;
+    let replaced = call
+        .text("replace")
+        .map(|name| replaced_host(&reading.fleet, process, name))
+        .transpose()?;
+    let identity = identity(call.api.tls.identity().cell.clone(), replaced.unwrap_or(process));
+    let (authority, address) =
+        (signing::authority_for(&call, &identity).await?, signing::source_address(&call));
+    let signed = authority.sign(&identity, address.as_deref().as_slice(), &body.signing_request);
+    let mut view = JoinedView {
+        identity: identity.to_string(),
+        certificate: signed.map_err(signing::signing_error)?,
+        authorities: authority.certificate_pem().to_owned(),
+        schedulers: Default::default(),
+        clusters: Vec::new(),
+        kernel_driver_clusters: Vec::new(),
+    };
     let schedulers = reading.fleet.schedulers().map(|known| known.addresses).unwrap_or_default();
     view.schedulers = schedulers.iter().map(|(id, at)| (id.to_string(), at.to_string())).collect();
     view.clusters = reading.fleet.clusters().map(|cluster| cluster.name.clone()).collect();
@@ -153,6 +182,13 @@ async fn join(call: Call) -> Result<HttpResponse, Problem> {
     view.kernel_driver_clusters = suitable.map(|cluster| cluster.name.clone()).collect();
     let mut write = WriteRequest::read(&call);
     write.principal = Principal::Token(id);
+    if replaced.is_some() {
+        // The old installation must never connect beside the new one.
+        let Certificate { holder, issued_at } =
+            access::certificate(&signing::subject_of(&view.certificate)?);
+        let revoke = revocations::command(holder, Some(issued_at.0.saturating_sub(1)));
+        write.submit(&call.api, EndpointId::SYSTEM, "revoke certificates", revoke).await?;
+    }
     let spend = CommandBody::SpendToken { id };
     write.submit(&call.api, EndpointId::SYSTEM, "spend token", spend).await?;
     tracing::info!(token = %id, identity = view.identity, "a machine joined the cell");
@@ -165,9 +201,13 @@ async fn issue(call: Call) -> Result<HttpResponse, Problem> {
     let CertificateRequest { role, id, signing_request } = call.body()?;
     let cell = call.api.tls.identity().cell.clone();
     let identity = Identity::new(cell, revocations::tls_role(role), id);
+    let is_new = call.number("days").is_some() && identity.role == Role::Client;
     let is_renewal_request = self_service::require(&call, identity.role, &identity.id)?;
-    let earlier =
-        call.request.conn_data::<PresentedCertificate>().filter(|_| is_renewal_request).cloned();
+    let earlier = call
+        .request
+        .conn_data::<PresentedCertificate>()
+        .filter(|_| is_renewal_request && !is_new)
+        .map(|it| it.0.clone());
     // Use an up-to-date read of the fleet: a stale state might not show that the caller's
     // credential has been revoked.
     let fleet = reading(&call).await?.fleet;
@@ -175,56 +215,35 @@ async fn issue(call: Call) -> Result<HttpResponse, Problem> {
         return Err(Denied::Revoked.into());
     }
     revocations::check(role, &identity.id, &fleet)?;
-    sign(&call, identity, earlier, signing_request).await
+    signing::sign(&call, identity, earlier, signing_request).await
 }
 
-/// Signs a certificate request. Renews the certificate `earlier` if it is given, and otherwise
-/// issues a new certificate for `identity`.
-pub(super) async fn sign(
-    call: &Call,
-    identity: Identity,
-    earlier: Option<PresentedCertificate>,
-    signing_request: String,
-) -> Result<HttpResponse, Problem> {
-    let directory = authority_directory(call)?;
-    tracing::info!(%identity, is_renewal = earlier.is_some(), "certificate requested");
-    let trusted = call.api.tls.authorities_pem().to_owned();
-    let sign = move || {
-        let authority = Authority::load(&directory).map_err(ca_unusable)?;
-        // Refuse to sign during a CA rotation. Otherwise the holder of a leaked key could obtain a
-        // certificate that stays valid after the old CA is retired.
-        if is_rotating(&trusted, authority.certificate_pem()) {
-            let detail =
-                "the CA is being rotated; use `berth ca issue` until the rotation is finished";
-            return Err(Problem::new(ProblemKind::NotSupported, detail));
-        }
-        let signed = match earlier {
-            Some(earlier) => authority.renew(&earlier.0.into(), &signing_request),
-            None => authority.sign(&identity, &[], &signing_request),
-        };
-        signed.map_err(signing_error)
+/// Returns the host whose identity a reinstalled machine takes.
+fn replaced_host(fleet: &Fleet, process: Joiner, name: &str) -> Result<Joiner, Problem> {
+    let host = super::lookup::host(fleet, name)?;
+    if ![Joiner::NewHost, Joiner::Host(host.id)].contains(&process) {
+        return Err(Problem::new(
+            ProblemKind::Contradiction,
+            "replace: the token is for another machine",
+        ));
+    }
+    let may_run = |it: &Incident| {
+        matches!(
+            it.finding,
+            Finding::Suspect | Finding::AgentDown | Finding::Partitioned | Finding::Isolated
+        )
     };
-    let certificate = web::block(sign).await.map_err(shutting_down)??;
-    Ok(HttpResponse::Ok().json(CertificateView { certificate }))
-}
-
-/// Returns true during a CA rotation, when this scheduler trusts a CA other than the signing CA.
-fn is_rotating(trusted_pem: &str, stored_pem: &str) -> bool {
-    trusted_pem.trim() != stored_pem.trim() || stored_pem.matches("BEGIN CERTIFICATE").count() > 1
-}
-
-fn authority_directory(call: &Call) -> Result<PathBuf, Problem> {
-    let detail =
-        "this scheduler has no CA key; use one that has `join.authority` in its configuration";
-    call.api.authority.clone().ok_or_else(|| Problem::new(ProblemKind::NotSupported, detail))
-}
-
-fn shutting_down(_: actix_web::error::BlockingError) -> Problem {
-    Problem::new(ProblemKind::Ending, "this scheduler is shutting down")
+    if host.is_connected() || fleet.incident_of(host.id).is_some_and(may_run) {
+        let detail = format!(
+            "host {name} may still be running; power it off and wait a minute, or choose another --name"
+        );
+        return Err(Problem::new(ProblemKind::Conflict, detail));
+    }
+    Ok(Joiner::Host(host.id))
 }
 
 /// Looks up the token `text` and checks that it is a join token.
-fn join_token<'a>(fleet: &'a Fleet, text: &str) -> Result<(&'a Token, Joiner), Problem> {
+pub fn join_token<'a>(fleet: &'a Fleet, text: &str) -> Result<(&'a Token, Joiner), Problem> {
     let credential: Credential = text.parse().map_err(|_| Denied::UnknownToken)?;
     let token = fleet.authenticate_token(&credential, clock::now()).ok_or(Denied::UnknownToken)?;
     match token.grant {
@@ -240,53 +259,5 @@ fn identity(cell: String, process: Joiner) -> Identity {
         }
         Joiner::Host(host) => Identity::new(cell, Role::Node, host.to_string()),
         Joiner::Replica(number) => Identity::new(cell, Role::Scheduler, number.to_string()),
-    }
-}
-
-fn issue_join_certificate(
-    directory: PathBuf,
-    identity: Identity,
-    names: &[String],
-    request: &str,
-) -> Result<JoinedView, Problem> {
-    let authority = Authority::load(&directory).map_err(ca_unusable)?;
-    let names: Vec<&str> = names.iter().map(String::as_str).collect();
-    let certificate = authority.sign(&identity, &names, request).map_err(signing_error)?;
-    Ok(JoinedView {
-        identity: identity.to_string(),
-        certificate,
-        authorities: authority.certificate_pem().to_owned(),
-        schedulers: Default::default(),
-        clusters: Vec::new(),
-        kernel_driver_clusters: Vec::new(),
-    })
-}
-
-/// Maps a signing error to a problem. An invalid signing request is a client error.
-fn signing_error(error: PkiError) -> Problem {
-    if !matches!(error, PkiError::Certificate(_)) {
-        return ca_unusable(error);
-    }
-    let detail = "signing_request: not a valid request signed by its own key";
-    Problem::new(ProblemKind::Contradiction, detail).at("signing_request")
-}
-
-/// Logs the cause for the operator. The client gets only an internal error.
-fn ca_unusable(error: PkiError) -> Problem {
-    tracing::error!(error = &error as &dyn std::error::Error, "cannot use the CA");
-    Problem::new(ProblemKind::Internal, "this scheduler cannot use its CA; see its log")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn ca_rotation_lasts_until_only_new_ca_is_trusted() {
-        let [old, new] = ["old", "new"].map(|it| format!("-----BEGIN CERTIFICATE-----\n{it}\n"));
-        let both = format!("{new}{old}");
-        let steps = [(&old, &old), (&old, &both), (&both, &both), (&both, &new), (&new, &new)];
-        let rotating = steps.map(|(trusted, stored)| is_rotating(trusted, stored));
-        assert_eq!(rotating, [false, true, true, true, false]);
     }
 }

@@ -60,13 +60,13 @@ impl Schedulers {
                 .any(|it| it.id == id && it.running == Some(false))
         };
         let current = self.reports.iter().filter(|(id, _)| !is_down(**id));
-        let own =
-            current.flat_map(|(id, it)| it.problems.iter().map(|it| of_scheduler(fleet, *id, it)));
+        let own = current
+            .flat_map(|(id, it)| it.problems.iter().filter_map(|it| of_scheduler(fleet, *id, it)));
         own.chain(fleet.hosts().filter(|it| it.is_connected()).flat_map(of_host)).collect()
     }
 }
 
-fn of_scheduler(fleet: &Fleet, id: u64, problem: &SchedulerProblem) -> Finding {
+fn of_scheduler(fleet: &Fleet, id: u64, problem: &SchedulerProblem) -> Option<Finding> {
     let warning = |risk, text: &str, remedy| Finding {
         kind: "scheduler",
         name: id.to_string(),
@@ -75,7 +75,13 @@ fn of_scheduler(fleet: &Fleet, id: u64, problem: &SchedulerProblem) -> Finding {
         text: text.to_owned(),
         remedy,
     };
-    match problem {
+    Some(match problem {
+        SchedulerProblem::NoAuthorityKey | SchedulerProblem::BackupsLocal => return None,
+        SchedulerProblem::AuthorityExpiring => warning(
+            Some("authority"),
+            "trusts only a CA that expires within 180 days",
+            "replace it with `berth ca rotate`",
+        ),
         SchedulerProblem::DiskLow => Finding {
             is_critical: true,
             ..warning(
@@ -122,7 +128,7 @@ fn of_scheduler(fleet: &Fleet, id: u64, problem: &SchedulerProblem) -> Finding {
             name: show::datastore_name(fleet, *id),
             ..warning(Some("low-disk"), "will be full within six hours", MAKE_SPACE)
         },
-    }
+    })
 }
 
 fn of_host(host: &Host) -> impl Iterator<Item = Finding> {

@@ -131,6 +131,7 @@ async fn remove(call: Call) -> Result<HttpResponse, Problem> {
 
 async fn replace(call: Call) -> Result<HttpResponse, Problem> {
     let (new, address) = new_replica(&call)?;
+    super::self_service::require(&call, berth_wire::tls::Role::Scheduler, &new.to_string())?;
     change(&call, MembershipChange::Replace { old: path_replica(&call)?, new, address }).await
 }
 

@@ -5,11 +5,14 @@ use super::errors::{Problem, ProblemKind};
 use super::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
 use super::parameter::WRITE;
 use super::request::{WriteRequest, newest, reading};
+use super::users::SHARED_ADVICE;
 use actix_web::HttpResponse;
 use berth_api_operations::access::RequiredAccess;
 use berth_model::auth::certificate::{CertificateSubject, Revocation};
 use berth_model::command::CommandBody;
-use berth_model::view::{CertifiedRole, RevocationRequest, RevocationView, RevocationsView};
+use berth_model::view::{
+    CertifiedRole, RevocationRequest, RevocationView, RevocationsView, WithWarning,
+};
 use berth_model::{Access, EndpointId, HostId, Timestamp};
 use berth_scheduler::Fleet;
 use berth_wire::pki::ISSUED_DAYS;
@@ -54,7 +57,7 @@ pub const OPERATIONS: &[Operation] = &[
         answers: &[ResponseSpec {
             status: 200,
             summary: "The certificates are revoked. Certificates issued later are valid.",
-            content: &[Content::Json(schema_of::<RevocationView>)],
+            content: &[Content::Json(schema_of::<WithWarning<RevocationView>>)],
             etag: false,
         }],
         problems: &[
@@ -72,13 +75,11 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
     let cell = fleet.cell().map(|cell| cell.to_string()).unwrap_or_default();
-    let items = fleet.revocations().iter();
-    let items = items.filter_map(|(holder, revocation)| show(holder, revocation)).collect();
-    let monitors = fleet
-        .revocations()
-        .iter()
-        .filter_map(|(holder, one)| super::monitoring::revocation(holder, one))
-        .collect();
+    let active = fleet.revocations().iter().filter(|(_, it)| it.ends > fleet.time());
+    let items =
+        active.clone().filter_map(|(holder, revocation)| show(holder, revocation)).collect();
+    let monitors =
+        active.filter_map(|(holder, one)| super::monitoring::revocation(holder, one)).collect();
     Ok(HttpResponse::Ok().json(RevocationsView { cell, items, monitors }))
 }
 
@@ -87,7 +88,41 @@ async fn revoke(call: Call) -> Result<HttpResponse, Problem> {
     check(role, &id, &reading(&call).await?.fleet)?;
     let holder = CertificateSubject::new(tls_role(role).as_str(), id);
     let revocation = submit(&call, &holder, issued_until_ms).await?;
-    Ok(HttpResponse::Ok().json(show(&holder, &revocation)))
+    Ok(HttpResponse::Ok().json(with_warning(&call, &holder, show(&holder, &revocation))))
+}
+
+/// Adds a warning if the revocation of `subject` matches nothing known.
+pub(super) fn with_warning<T>(
+    call: &Call,
+    subject: &CertificateSubject,
+    result: T,
+) -> WithWarning<T> {
+    let (fleet, members) = (newest(&call.api), call.api.scheduler.members().borrow().clone());
+    let is_known = match subject.role.as_str() {
+        "scheduler" => subject
+            .id
+            .parse()
+            .is_ok_and(|id| members.contains(id) || members.removed.contains_key(&id)),
+        "node" | "keeper" | "switch" => subject.id.parse().is_ok_and(|id| fleet.host(id).is_some()),
+        "endpoint" => true,
+        _ if fleet.feature_level() < berth_model::FeatureLevel::SAFEGUARDS => true,
+        _ => fleet.certificates_of(subject).next().is_some(),
+    };
+    let advice =
+        if subject.user().is_some() { format!(". {SHARED_ADVICE}") } else { String::new() };
+    let warning = (!is_known).then(|| format!(
+        "no known certificate matches {subject}; check the name. The revocation is stored, and covers a certificate \
+         that the cell has not seen{advice}"
+    ));
+    WithWarning { result, warning }
+}
+
+pub(super) fn command(holder: CertificateSubject, until_ms: Option<u64>) -> CommandBody {
+    CommandBody::RevokeCertificates {
+        holder,
+        until: until_ms.map(Timestamp),
+        longest_ms: LONGEST_MS,
+    }
 }
 
 pub(super) async fn submit(
@@ -96,11 +131,7 @@ pub(super) async fn submit(
     issued_until_ms: Option<u64>,
 ) -> Result<Revocation, Problem> {
     let write = WriteRequest::read(call);
-    let body = CommandBody::RevokeCertificates {
-        holder: holder.clone(),
-        until: issued_until_ms.map(Timestamp),
-        longest_ms: LONGEST_MS,
-    };
+    let body = command(holder.clone(), issued_until_ms);
     write.submit(&call.api, EndpointId::SYSTEM, "revoke certificates", body).await?;
     tracing::info!(%holder, by = %write.principal, "certificates were revoked");
     let fleet = newest(&call.api);

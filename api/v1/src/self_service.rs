@@ -5,7 +5,9 @@
 //! |---|---|---|
 //! | both | `issueCertificate` | it renews its own certificate |
 //! | a node | `shutDownHost`, `getHostDrain` | the host is its own |
-//! | a scheduler | `addReplica` | it adds itself; a removed replica's number is never reused |
+//! | both | `checkJoin` | |
+//! | a scheduler | `getSigning` | it gets the CA's key only while it is a voter |
+//! | a scheduler | `addReplica`, `replaceReplica` | it adds itself; a removed replica's number is never reused |
 //!
 //! Every other operation treats such a certificate as unauthenticated.
 
@@ -32,7 +34,8 @@ pub async fn admit(
 ) -> Result<Caller, Problem> {
     let (role, id) = (peer.identity.role, peer.identity.id.as_str());
     let is_allowed = match (role, operation) {
-        (_, "issueCertificate") | (Role::Scheduler, "addReplica") => true,
+        (_, "issueCertificate" | "checkJoin")
+        | (Role::Scheduler, "addReplica" | "replaceReplica" | "getSigning") => true,
         (Role::Node, "shutDownHost" | "getHostDrain") => {
             let fleet = super::request::newest(api);
             let host = lookup::host(&fleet, request.match_info().get("host").unwrap_or_default());

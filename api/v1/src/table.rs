@@ -15,7 +15,7 @@ use super::{
     volume_stores, volumes, what_if,
 };
 use actix_web::http::Method;
-use actix_web::http::header::{ALLOW, HeaderValue};
+use actix_web::http::header::{ALLOW, HeaderName, HeaderValue};
 use actix_web::{HttpMessage, HttpRequest, HttpResponse, ResponseError as _, web};
 use berth_api_operations::access::{self, Caller, Claim, Connection, RequiredAccess};
 use berth_api_operations::audit::AuditRecord;
@@ -24,6 +24,9 @@ use berth_wire::tls::Role;
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+
+/// In a request, this header asks for the URLs of all schedulers. In the response, it lists them.
+const SCHEDULERS: HeaderName = HeaderName::from_static("berth-schedulers");
 
 /// All operations, grouped by resource.
 const OPERATIONS: &[&[Operation]] = &[
@@ -76,6 +79,9 @@ const OPERATIONS: &[&[Operation]] = &[
     events::OPERATIONS,
     tokens::OPERATIONS,
     revocations::OPERATIONS,
+    crate::users::OPERATIONS,
+    crate::signing::OPERATIONS,
+    crate::join_check::OPERATIONS,
     holds::OPERATIONS,
     crate::risks::OPERATIONS,
     replaced_disks::OPERATIONS,
@@ -212,8 +218,14 @@ async fn dispatch(
         let caller = admit(operation, &request, &api, &mut record).await?;
         record.audit(audit::is_audited(operation, &request));
         audit::note_endpoint(&api, &mut record, &request);
+        let announces = operation.needs != RequiredAccess::Nothing
+            && request.headers().contains_key(SCHEDULERS);
         let call = Call::read(&route, api.clone(), caller, request, payload).await?;
-        (operation.handler)(call).await
+        let mut response = (operation.handler)(call).await?;
+        if announces && let Ok(urls) = crate::signing::urls(&newest(&api)).join(",").parse() {
+            response.headers_mut().insert(SCHEDULERS, urls);
+        }
+        Ok(response)
     };
     let dispatch = serve.await;
     audit::finish(&api, record, operation, &concerned, &dispatch);
@@ -253,6 +265,7 @@ async fn admit(
     {
         let caller = monitoring::identify(peer, api).await?;
         record.set_caller(&newest(api), &caller);
+        access::note_use(&api.scheduler, connection).await;
         return monitoring::authorize(operation.id).map(|()| caller);
     }
     let claim = Claim::read(connection, header)?;
@@ -264,6 +277,7 @@ async fn admit(
     if known_caller.is_none() {
         record.set_caller(&newest(api), &caller);
     }
+    access::note_use(&api.scheduler, connection).await;
     caller.may(need)?;
     if let Some(tenant) = caller.endpoint.filter(|_| is_costly(operation, request)) {
         api.shared.limits.pace_costly(tenant).await?;

@@ -9,11 +9,12 @@ use super::operation::{
 use super::page::{Page, revision};
 use super::parameter::{LIST, Parameter, fields};
 use super::request::{WriteRequest, newest, read_response, reading, with_location, write_response};
-use super::{lookup, show};
+use super::{lookup, show, users};
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
 use berth_api_operations::access::RequiredAccess;
 use berth_api_operations::clock;
+use berth_model::auth::credentials::CredentialCommand;
 use berth_model::auth::token::{JoinToken, Joiner};
 use berth_model::command::{CommandBody, NewToken, Principal};
 use berth_model::view::{GrantView, ListView, NewTokenView, TokenRequest, TokenView, bounds};
@@ -51,7 +52,7 @@ pub const OPERATIONS: &[Operation] = &[
         summary: "Create a token. Its secret is returned only once.",
         // Token creation accepts no idempotency key: the token's secret is not stored, so a retried
         // request could not return it.
-        parameters: &[],
+        parameters: &[&[users::HOLDER]],
         body: Some(Body {
             schema: schema_of::<TokenRequest>,
             required: true,
@@ -136,7 +137,17 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
         lifetime_ms: lifetime_ms(&call, &reading.fleet, body.lifetime_seconds)?,
     };
     let api = &call.api;
-    let create = CommandBody::CreateToken(Box::new(new));
+    let create = if reading.fleet.feature_level() >= FeatureLevel::SAFEGUARDS
+        || call.text(users::HOLDER.name).is_some()
+    {
+        let (holder, creator) = (
+            users::token_holder(&call, &reading.fleet, &new.name),
+            users::creator(&call, &reading.fleet),
+        );
+        CommandBody::Credential(Box::new(CredentialCommand::CreateToken { new, holder, creator }))
+    } else {
+        CommandBody::CreateToken(Box::new(new))
+    };
     write.concerns(endpoint);
     let issuer = call.caller.endpoint.unwrap_or(EndpointId::SYSTEM);
     write.submit(api, issuer, "create token", create).await?;

@@ -6,23 +6,22 @@ use super::ports::Ports;
 use super::uplinks::Uplink;
 use super::{certificates, network, plan};
 use anyhow::{Context, Result, anyhow};
-use berth_cli_base::config::listener::ListenerSection;
-use berth_cli_base::config::scheduler::{
-    ClusterSection, DockerSection, JoinSection, NodesSection, RaftSection,
-};
-use berth_cli_base::config::{KeeperConfig, NodeConfig, SchedulerConfig, SwitchConfig};
+
+use berth_cli_base::config::scheduler::ClusterSection;
+use berth_cli_base::config::{NodeConfig, SchedulerConfig, SwitchConfig, generated};
 use berth_cli_base::files::replace_file;
-use berth_node::keeper::Timers;
+use serde_json::from_value;
+
 use berth_node::options::{
-    BackupStoreOptions, CapacityOptions, CloneOptions, DeadlineOptions, GuestEgress,
-    HypervisorKind, NetworkDriver, ReserveOptions, TlsOptions,
+    BackupStoreOptions, CapacityOptions, CloneOptions, GuestEgress, HypervisorKind, NetworkDriver,
+    ReserveOptions,
 };
-use berth_node_base::limits::Limits;
+
 use berth_node_base::syslog::SyslogOptions;
-use berth_node_datastore::DatastoreOptions;
+
 use berth_node_hypervisor::qemu::AcceleratorChoice;
 use berth_node_images::registry::RegistryOptions;
-use berth_node_switch::{SSH_PORT, UplinkOptions};
+use berth_node_switch::UplinkOptions;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -64,7 +63,9 @@ pub fn write(state: &Path, cell: &CellFile, settings: &CellSettings) -> Result<(
                 toml::to_string(&config)
             }
             Kind::Node => toml::to_string(&node(state, cell, process, settings)?),
-            Kind::Keeper => toml::to_string(&keeper(cell, process)?),
+            Kind::Keeper => toml::to_string(&generated::Host::keeper(
+                &generate(state, cell, process, settings)?.node(),
+            )),
             Kind::Switch => toml::to_string(&switch(state, cell, process, settings)?),
         };
         let text = text.with_context(|| format!("cannot configure {}", process.label()))?;
@@ -99,18 +100,37 @@ fn host<'a>(cell: &'a CellFile, process: &Process) -> Result<&'a HostEntry> {
         .with_context(|| format!("{} has no host", process.label()))
 }
 
-/// Returns the datastores that `host` can reach.
-fn datastores(cell: &CellFile, host: &HostEntry) -> Vec<DatastoreOptions> {
-    cell.datastores
-        .iter()
-        .filter(|datastore| datastore.hosts.contains(&host.name))
-        .map(|datastore| DatastoreOptions {
-            name: datastore.name.clone(),
-            path: datastore.path.clone(),
-            class: String::new(),
-            labels: BTreeMap::new(),
-        })
-        .collect()
+/// Describes the host of `process` in the same terms as an installed host.
+fn generate(
+    state: &Path,
+    cell: &CellFile,
+    process: &Process,
+    settings: &CellSettings,
+) -> Result<generated::Host> {
+    let host = host(cell, process)?;
+    let own = |kind| cell.processes.iter().find(|it| it.kind == kind && it.number == host.number);
+    let node = own(Kind::Node).with_context(|| format!("host {} has no node", host.name))?;
+    let reached = cell.datastores.iter().filter(|it| it.hosts.contains(&host.name));
+    Ok(generated::Host {
+        id: host.id,
+        name: host.name.clone(),
+        cluster: host.cluster.clone(),
+        schedulers: replicas(cell, "nodes")
+            .into_iter()
+            .map(|(id, at)| (id, at.to_string()))
+            .collect(),
+        tls: certificates::files(state, cell, &node.config).into(),
+        streams: address(node, "stream")?,
+        metrics: address(node, "metrics")?,
+        run: host.run.clone(),
+        node_state: plan::data_directory(state, node),
+        switch_state: own(Kind::Switch)
+            .map(|it| plan::data_directory(state, it))
+            .unwrap_or_default(),
+        assets: settings.assets.clone(),
+        datastores: reached.map(|it| (it.name.clone(), it.path.clone())).collect(),
+        closed_ports: Ports::new(cell.port_base)?.all().collect(),
+    })
 }
 
 fn scheduler(
@@ -119,27 +139,23 @@ fn scheduler(
     process: &Process,
     settings: &CellSettings,
 ) -> Result<SchedulerConfig> {
-    Ok(SchedulerConfig {
-        audit: Default::default(),
-        fence: Default::default(),
+    let generated = generated::Scheduler {
         replica: process.number.into(),
         data: plan::data_directory(state, process),
-        secret_keys: None,
         tls: certificates::files(state, cell, &process.config).into(),
-        raft: RaftSection::at(address(process, "raft")?, replicas(cell, "raft")),
-        nodes: NodesSection::at(address(process, "nodes")?),
-        api: ListenerSection::at(address(process, "api")?),
-        docker: DockerSection {
-            listen: address(process, "docker")?,
-            tls: None,
-            endpoint: ENDPOINT.to_owned(),
-            registries: Vec::new(),
-        },
-        planning: Default::default(),
-        backup: None,
-        join: Some(JoinSection { authority: state.join("pki") }),
-        renewal: None,
+        authority: state.join("pki"),
+        names: Vec::new(),
+        raft: address(process, "raft")?,
+        founders: replicas(cell, "raft"),
+        nodes: address(process, "nodes")?,
+        api: address(process, "api")?,
+        docker: address(process, "docker")?,
+        forces_tls: false,
+        clusters: settings.clusters.clone(),
+    };
+    Ok(SchedulerConfig {
         clusters: settings.clusters.iter().map(|name| cluster(name)).collect(),
+        ..from_value(generated.file())?
     })
 }
 
@@ -162,38 +178,17 @@ fn node(
     settings: &CellSettings,
 ) -> Result<NodeConfig> {
     let host = host(cell, process)?;
-    let files = certificates::files(state, cell, &process.config);
+
     let position =
         cell.hosts.iter().filter(|it| it.cluster == host.cluster).position(|it| it.id == host.id);
     let rack = position.and_then(|it| it.checked_rem(settings.racks));
     Ok(NodeConfig {
-        host_id: host.id,
-        host_name: host.name.clone(),
-        cluster: host.cluster.clone(),
         domain: Vec::from_iter(rack.map(|it| format!("rack=r{}", it + 1))),
         networks: settings.uplinks.iter().map(|uplink| uplink.name.clone()).collect(),
-        labels: BTreeMap::new(),
-        resources: BTreeMap::new(),
-        schedulers: replicas(cell, "nodes")
-            .into_iter()
-            .filter_map(|(number, address)| Some((number.parse().ok()?, address)))
-            .collect(),
-        tls: TlsOptions { ca: files.ca, certificate: files.certificate, key: files.key },
-        stream_listen: address(process, "stream")?,
-        stream_advertise: None,
-        metrics_listen: address(process, "metrics")?,
-        run_directory: host.run.clone(),
-        state_directory: plan::data_directory(state, process),
-        datastores: datastores(cell, host),
         backup_stores: vec![backup_store(state)?],
-        assets_directory: settings.assets.clone(),
-        qemu: "qemu-system-x86_64".into(),
-        qemu_img: "qemu-img".into(),
-        qemu_storage_daemon: "qemu-storage-daemon".into(),
-        mkfs: "mkfs.ext4".into(),
         hypervisor: settings.hypervisor,
         accelerator: settings.accelerator,
-        deadlines: DeadlineOptions::default(),
+
         capacity: CapacityOptions {
             cpu_milli: Some(settings.host_cpu_milli),
             memory_mib: Some(settings.host_memory_mib),
@@ -209,11 +204,11 @@ fn node(
             Isolation::Namespaces => GuestEgress::Allow,
             Isolation::Processes => GuestEgress::LoopbackProtected,
         },
-        closed: Vec::new(),
+
         network_driver: network_driver(&settings.network_drivers, host.number),
         cgroup_parent: "/".into(),
         allow_unconfined: settings.allow_unconfined,
-        api: Vec::new(),
+
         // All hosts run on this machine and share its memory, so they use one directory of VM
         // templates instead of one copy per host.
         clones: CloneOptions {
@@ -222,10 +217,11 @@ fn node(
             most: settings.spares,
             templates_directory: Some(state.join("templates")),
         },
-        limits: Limits::default(),
+
         registries: settings.registries.clone(),
         // The user of a local cell also owns the machine, so containers may log to its syslog.
         syslog: SyslogOptions { servers: vec!["unix:///dev/log".to_owned()] },
+        ..from_value(generate(state, cell, process, settings)?.node())?
     })
 }
 
@@ -243,45 +239,21 @@ fn backup_store(state: &Path) -> Result<BackupStoreOptions> {
     Ok(BackupStoreOptions { name: BACKUPS.to_owned(), url: url.into(), options: BTreeMap::new() })
 }
 
-fn keeper(cell: &CellFile, process: &Process) -> Result<KeeperConfig> {
-    let host = host(cell, process)?;
-    Ok(KeeperConfig {
-        host_id: host.id,
-        run_directory: host.run.clone(),
-        datastores: datastores(cell, host),
-        // No watchdog: all hosts share this machine, which must never be reset.
-        watchdog: None,
-        timers: Timers::default(),
-    })
-}
-
 fn switch(
     state: &Path,
     cell: &CellFile,
     process: &Process,
     settings: &CellSettings,
 ) -> Result<SwitchConfig> {
-    let host = host(cell, process)?;
-    let node = cell
-        .processes
-        .iter()
-        .find(|process| process.kind == Kind::Node && process.number == host.number)
-        .with_context(|| format!("host {} has no node", host.name))?;
+    let host = generate(state, cell, process, settings)?;
     Ok(SwitchConfig {
-        run_directory: host.run.clone(),
-        state_directory: plan::data_directory(state, process),
-        // The switch's tunnel to other hosts listens on UDP, with the same address and port number
-        // as the node's TCP stream listener.
-        tunnel: Some(address(node, "stream")?),
         // Publish containers' ports in the machine's root network namespace, where local users
         // expect them, instead of in each host's namespace.
         publish_namespace: (cell.subnet.is_some() && !settings.ports_at_hosts)
             .then(|| network::machine_namespace_path(&cell.name)),
-        // Containers must not publish the SSH port or the cell's ports, on which the schedulers
-        // listen.
-        own_ports: Ports::new(cell.port_base)?.all().chain([SSH_PORT]).collect(),
         vxlan: settings.vxlan,
         uplinks: settings.uplinks.iter().map(uplink).collect(),
+        ..from_value(host.switch(&host.node()))?
     })
 }
 

@@ -27,8 +27,8 @@ const RETRY: Duration = Duration::from_millis(200);
 
 pub const ADVICE: &str = "\
     If the data directory is only unmounted, mount it.\n\
-    If other schedulers survive, rejoin them under a new replica number, with `berth replica replace`; \
-    see \"Reinstall the first machine\" in docs/replicas.md.\n\
+    If other schedulers survive, rejoin them under a new replica number, with `berth join --scheduler \
+    --replace`; see \"Replace a machine\" in docs/machines.md.\n\
     If all are lost, run `berth restore` with a backup, or else `berth recover --without-backup`, on \
     one scheduler only; see docs/disaster-recovery.md.";
 

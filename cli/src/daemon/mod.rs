@@ -4,8 +4,10 @@
 pub mod founding;
 pub mod keeper;
 pub mod node;
+pub mod peer_addresses;
 pub mod renewal;
 pub mod scheduler;
+mod signing;
 pub mod switch;
 
 use anyhow::{Context, Result};

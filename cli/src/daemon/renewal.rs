@@ -1,15 +1,16 @@
 //! Renews the certificate of a node or a scheduler before it expires, without a restart.
 
 use crate::setup::API_PORT;
-use anyhow::{Context, Result, anyhow};
+use anyhow::Result;
 use berth_cli_base::clock;
 use berth_cli_base::config::{NodeConfig, SchedulerConfig};
-use berth_client::Client;
 use berth_client::view::{CertificateRequest, CertifiedRole};
+use berth_client::{CertificateOptions, Client};
+use berth_scheduler::Scheduler;
 use berth_wire::pki::{self, Authority};
 use berth_wire::tls::{Role, Tls, TlsFiles};
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// A certificate is renewed when it has fewer than this many days left.
@@ -58,37 +59,37 @@ pub fn days_left(tls: &Tls) -> u64 {
 }
 
 async fn renew(tls: &Tls, files: &TlsFiles, issuer: Issuer) -> Result<()> {
-    let signing_request = pki::request_for(&files.key)?;
-    let certificate = match issuer {
-        Issuer::Local(directory) => {
-            Authority::load(&directory)?.renew(&tls.certificate(), &signing_request)?
-        }
-        Issuer::Schedulers(urls) => request_certificate(tls, &urls, signing_request).await?,
-    };
+    match issuer {
+        Issuer::Local(directory) => renew_here(tls, files, &directory, &[]),
+        Issuer::Schedulers(urls) => renew_at(tls, files, &urls, false).await,
+    }
+}
+
+pub fn renew_here(
+    tls: &Tls,
+    files: &TlsFiles,
+    authority: &Path,
+    more_names: &[String],
+) -> Result<()> {
+    let certificate = Authority::load(authority)?.renew_with_names(
+        &tls.certificate(),
+        &pki::request_for(&files.key)?,
+        more_names,
+    )?;
     Ok(tls.replace_certificate(files, &certificate)?)
 }
 
-/// Requests a renewed certificate from each scheduler in `urls` in turn. The API client's own
-/// failover is not enough, because it does not try another scheduler when one responds that it has
-/// no CA key.
-async fn request_certificate(
-    tls: &Tls,
-    urls: &[String],
-    signing_request: String,
-) -> Result<String> {
+/// With `has_moved`, the certificate also gets this machine's current address.
+pub async fn renew_at(tls: &Tls, files: &TlsFiles, urls: &[String], has_moved: bool) -> Result<()> {
+    let (signing_request, mut options) =
+        (pki::request_for(&files.key)?, CertificateOptions::default());
+    options.moved = has_moved.then_some(true);
     let identity = tls.identity();
     let role =
         if identity.role == Role::Node { CertifiedRole::Node } else { CertifiedRole::Scheduler };
     let request = CertificateRequest { role, id: identity.id.clone(), signing_request };
-    let mut first_error = None;
-    for url in urls {
-        let client = Client::new(std::slice::from_ref(url), Some(tls))?;
-        match client.issue_certificate(&request).await.context(url.clone()) {
-            Ok(issued) => return Ok(issued.certificate),
-            Err(error) => first_error = first_error.or(Some(error)),
-        }
-    }
-    Err(first_error.unwrap_or_else(|| anyhow!("no scheduler with `join.authority` is known")))
+    let issued = Client::new(urls, Some(tls))?.issue_certificate_with(&request, &options).await?;
+    Ok(tls.replace_certificate(files, &issued.certificate)?)
 }
 
 /// Returns the `/v1` URLs of the configured schedulers, followed by the other schedulers that the
@@ -100,15 +101,23 @@ pub fn schedulers_of_node(config: &NodeConfig) -> Vec<String> {
     urls(&config.api, known.values().map(SocketAddr::ip), port.unwrap_or(API_PORT))
 }
 
-pub fn issuer_of_scheduler(
-    config: &SchedulerConfig,
-    peers: impl Iterator<Item = IpAddr>,
-) -> Issuer {
-    if let Some(join) = &config.join {
-        return Issuer::Local(join.authority.clone());
-    }
-    let configured = config.renewal.as_ref().map_or(&[][..], |renewal| &renewal.api);
-    Issuer::Schedulers(urls(configured, peers, config.api.listen.port()))
+pub fn issuer_of_scheduler(config: &SchedulerConfig, scheduler: &Scheduler) -> Issuer {
+    let own = Some(config.authority_path()).filter(|it| Authority::exists(it));
+    own.map_or_else(
+        || Issuer::Schedulers(schedulers_of_scheduler(config, scheduler)),
+        Issuer::Local,
+    )
+}
+
+pub fn schedulers_of_scheduler(config: &SchedulerConfig, scheduler: &Scheduler) -> Vec<String> {
+    let configured = config.renewal.iter().flat_map(|it| it.api.clone());
+    let known =
+        Vec::from_iter(configured.chain(scheduler.watch().borrow().api_urls().map(|(_, url)| url)));
+    urls(
+        &known,
+        scheduler.members().borrow().addresses.values().map(SocketAddr::ip),
+        config.api.listen.port(),
+    )
 }
 
 fn urls(configured: &[String], others: impl Iterator<Item = IpAddr>, port: u16) -> Vec<String> {

@@ -1,17 +1,17 @@
 //! `berth scheduler`: a replica, its nodes listener and its two HTTP APIs.
 
 use super::founding::{self, Permit};
-use super::{Arguments, ShutdownSignal, raise_open_files, renewal};
+use super::{Arguments, ShutdownSignal, peer_addresses, raise_open_files, renewal, signing};
 use anyhow::{Context, Result};
 use berth_api::SharedState;
 use berth_api::audit::{AuditLog, AuditOptions};
-use berth_cli_base::config::scheduler::BackupSection;
+
 use berth_cli_base::config::{self, SchedulerConfig};
 use berth_metrics::Registry;
 use berth_metrics::api::ApiMetrics;
 use berth_model::monitoring::ListenAddress;
 use berth_scheduler::{BootstrapOptions, Options};
-use berth_wire::tls::Tls;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let mut shutdown = ShutdownSignal::listen()?;
     raise_open_files();
     let config: SchedulerConfig = config::load(&arguments.config, &arguments.set)?;
-    let tls = Tls::load(&config.tls.files()).context("cannot load the certificate")?;
+    let tls = signing::load_certificate(&config)?;
     let cell = tls.identity().cell.clone();
     founding::check(&arguments.config, &config, &cell)?;
     let registry = Registry::new();
@@ -45,10 +45,9 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         .with_context(|| format!("cannot open the audit log in {}", audit.directory.display()))?;
     let shared = Arc::new(SharedState::with_audit(log));
     let (issuer_config, group) = (config.clone(), scheduler.clone());
-    let issuer = async move || {
-        let peers = group.group().await.members.addresses;
-        renewal::issuer_of_scheduler(&issuer_config, peers.values().map(std::net::SocketAddr::ip))
-    };
+    let issuer = async move || renewal::issuer_of_scheduler(&issuer_config, &group);
+    actix_rt::spawn(signing::maintain(config.clone(), tls.clone(), scheduler.clone()));
+    actix_rt::spawn(peer_addresses::keep(config.data.clone(), scheduler.clone()));
     actix_rt::spawn(renewal::keep_renewed(tls.clone(), config.tls.files(), issuer));
     // The Docker API comes first, because its list of allowed registries applies to `/v1` too.
     let docker = berth_api::docker::serve_with(
@@ -66,7 +65,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     .context("cannot serve the Docker endpoint")?;
     let api = berth_api::v1::serve_with(
         berth_api::v1::Options {
-            authority: config.join.as_ref().map(|join| join.authority.clone()),
+            authority: Some(config.authority_path()),
             ..berth_api::v1::Options::new(listeners.0)
         },
         shared,
@@ -113,6 +112,7 @@ fn options(config: &SchedulerConfig, cell: &str) -> Result<Options> {
         let address = raft.peers.get(&config.replica).copied().unwrap_or(config.raft.listen);
         raft.peers = [(config.replica, address)].into();
     }
+    raft.moved = peer_addresses::load(&config.data);
     raft.snapshot_bytes_per_second = config.raft.snapshot_bytes_per_second;
     let bootstrap = BootstrapOptions {
         clusters: config
@@ -129,7 +129,9 @@ fn options(config: &SchedulerConfig, cell: &str) -> Result<Options> {
     options.planners = config.planning.planners;
     options.fence_commands = config.fence.clone();
     options.placement_queue = config.planning.queue_items;
-    options.backup = config.backup.as_ref().map(BackupSection::options);
+    (options.backup, options.has_local_backups) =
+        (config.backup_options(), config.backup.is_none());
+    options.authority = Some(config.authority_path());
     options.key_file = config.key_file();
     options.max_hold = config.planning.max_hold_ms.map(Duration::from_millis);
     Ok(options)

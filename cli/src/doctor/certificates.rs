@@ -2,6 +2,8 @@
 
 use super::{DoctorFinding, Machine, failure, ok, warning};
 use crate::daemon::renewal::{DAYS_BEFORE, days_left};
+use berth_cli_base::{clock, units};
+use berth_model::self_check::AUTHORITY_WARNING_MS;
 use berth_wire::tls::Tls;
 
 const CHECK: &str = "certificates";
@@ -9,13 +11,20 @@ const CHECK: &str = "certificates";
 pub fn check(machine: &Machine) -> Vec<DoctorFinding> {
     let scheduler = machine.scheduler.as_ref().map(|it| ("scheduler", it.tls.files()));
     let node = machine.node.as_ref().map(|it| ("node", it.tls.files()));
-    let finding = |(role, files)| match Tls::load(&files).as_ref().map(days_left) {
+    let finding = |(role, files)| match Tls::load(&files)
+        .map(|it| (days_left(&it), it.authority_expires_at_ms()))
+    {
+        Ok((_, end)) if end < clock::wall().0 + AUTHORITY_WARNING_MS => warning(
+            CHECK,
+            format!("the {role}'s CA expires at {}", units::time(end)),
+            "replace it with `berth ca rotate`",
+        ),
         // A certificate is due for renewal `DAYS_BEFORE` days before it expires. Renewal runs only
         // hourly, so wait one more day before warning.
-        Ok(days) if days + 1 >= DAYS_BEFORE => {
+        Ok((days, _)) if days + 1 >= DAYS_BEFORE => {
             ok(CHECK, format!("the {role}'s certificate is valid for {days} days"))
         }
-        Ok(days) => warning(
+        Ok((days, _)) => warning(
             CHECK,
             format!("the {role}'s certificate expires in {days} days"),
             format!(

@@ -17,6 +17,7 @@ pub async fn check(node: &NodeConfig, machine: &Machine, stage: Stage) -> Vec<Do
     let mut findings = vec![agreement(node, machine)];
     if node.hypervisor == HypervisorKind::Qemu {
         findings.extend([programs(node).await, kvm(node), jail(node), cgroups(node, stage)]);
+        findings.extend(super::limits::check(Path::new("/proc/sys")));
         findings.extend(super::cpu::of_host(Path::new("/sys/devices/system/cpu")));
         if stage == Stage::Installed {
             findings.push(assets(&node.assets_directory));

@@ -8,9 +8,10 @@ mod certificates;
 mod cpu;
 mod host;
 pub mod interfaces;
+mod limits;
 mod network;
 mod secret_keys;
-mod storage;
+pub mod storage;
 
 use crate::setup::Layout;
 use crate::setup::configs::{Options, Plan};

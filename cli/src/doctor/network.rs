@@ -30,11 +30,14 @@ pub fn check(machine: &Machine, stage: Stage) -> Vec<DoctorFinding> {
     }
     if let Some(node) = machine.node.as_ref().filter(|_| stage == Stage::Installed) {
         let responds = |at: &&SocketAddr| TcpStream::connect_timeout(at, CONNECT_TIMEOUT).is_ok();
-        findings.push(match node.schedulers.values().find(responds) {
+        let known = berth_node::session::SCHEDULERS.load(&node.state_directory).ok().flatten();
+        let mut all =
+            known.iter().flat_map(|it| it.addresses.values()).chain(node.schedulers.values());
+        findings.push(match all.find(responds) {
             Some(address) => ok("schedulers", format!("{address} responds")),
             None => failure(
                 "schedulers",
-                "no scheduler listed in node.toml responds",
+                "no known scheduler responds",
                 "start the schedulers, and open the ports listed in docs/hosts.md",
             ),
         });
@@ -72,7 +75,7 @@ fn port(role: Role, address: SocketAddr, stage: Stage) -> Option<DoctorFinding> 
         (Err(error), _) => failure(
             "ports",
             format!("the {role} cannot listen on {address}: {error}"),
-            "give this machine a static address, and use that address",
+            "give this machine a static address; if it has a new one, run `berth readdress`",
         ),
     })
 }

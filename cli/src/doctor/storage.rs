@@ -35,6 +35,13 @@ fn examine(DatastoreOptions { name, path, .. }: &DatastoreOptions) -> Vec<Doctor
         let found = format!("{name}: {} is not a directory", path.display());
         return vec![failure(CHECK, found, "mount or create the directory")];
     };
+    if let Some(point) = mounts::missing_for(&path) {
+        return vec![failure(
+            CHECK,
+            format!("{name}: {} is in /etc/fstab, but not mounted", point.display()),
+            "mount it",
+        )];
+    }
     let mounts = mounts::here().unwrap_or_default();
     let mount = mounts::holding(&mounts, &path);
     let mut findings = mount.map(|mount| mount_options(name, mount)).unwrap_or_default();

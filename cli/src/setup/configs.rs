@@ -3,7 +3,7 @@
 use super::{Layout, PORT_BASE};
 use crate::doctor::{self, interfaces};
 use anyhow::{Context, Result, anyhow, ensure};
-use berth_cli_base::config::{self, Role, names};
+use berth_cli_base::config::{Role, generated, names};
 use berth_cli_base::files::replace_file;
 use berth_model::HostId;
 use berth_node_switch::{firewall_sees_bridges, probe_kernel_driver};
@@ -53,7 +53,7 @@ pub struct Options {
     pub port_base: Option<u16>,
 }
 
-fn parse_datastore(text: &str) -> Result<(String, PathBuf), String> {
+pub fn parse_datastore(text: &str) -> Result<(String, PathBuf), String> {
     let (name, path) = text.split_once('=').ok_or("expected NAME=DIR")?;
     Ok((name.to_owned(), std::path::absolute(path).map_err(|error| error.to_string())?))
 }
@@ -64,6 +64,8 @@ pub struct Plan {
     pub options: Options,
     pub ip: IpAddr,
     pub name: String,
+    /// The name of the datastore that a host without `--datastore` gets.
+    pub local_datastore: String,
 }
 
 /// Information about the cell that a host's configuration needs.
@@ -90,7 +92,8 @@ impl Plan {
         ensure!(!ip.is_unspecified(), "--advertise: other machines cannot connect to {ip}");
         let hostname = rustix::system::uname().nodename().to_string_lossy().into_owned();
         let short = || hostname.split('.').next().unwrap_or_default().to_owned();
-        Ok(Plan { layout, name: options.name.clone().unwrap_or_else(short), options, ip })
+        let name = options.name.clone().unwrap_or_else(short);
+        Ok(Plan { layout, local_datastore: format!("{name}-local"), name, options, ip })
     }
 
     pub fn at(&self, offset: u16) -> SocketAddr {
@@ -103,55 +106,64 @@ impl Plan {
 
     pub fn datastores(&self) -> Vec<(String, PathBuf)> {
         match self.options.datastores.is_empty() {
-            true => vec![(format!("{}-local", self.name), self.layout.state("datastore"))],
+            true => vec![(self.local_datastore.clone(), self.layout.state("datastore"))],
             false => self.options.datastores.clone(),
         }
     }
 
-    /// Generates a scheduler's configuration. The first scheduler holds the CA and bootstraps the
-    /// cell. Later schedulers renew their certificates at the API address `joined_at`.
-    pub fn scheduler(&self, replica: u64, cluster: &str, joined_at: Option<&str>) -> Result<Files> {
-        let listener = |offset| json!({ "listen": self.at(offset), "tls": true });
-        let mut file = json!({
-            "replica": replica,
-            "data": self.layout.state("scheduler"),
-            "tls": self.tls(&format!("scheduler-{replica}")),
-            "raft": { "listen": self.at(RAFT) },
-            "nodes": { "listen": self.at(NODES) },
-            "api": listener(API),
-            "docker": listener(DOCKER),
-            "clusters": [{ "name": cluster }],
-        });
-        match joined_at {
-            Some(api) => file["renewal"] = json!({ "api": [api] }),
-            None => {
-                file["raft"]["peers"] = json!({ replica.to_string(): self.at(RAFT) });
-                file["join"] = json!({ "authority": self.layout.authority() });
-            }
-        }
-        Ok(vec![text(Role::Scheduler, &file)?])
+    /// Returns the names at which clients reach this machine.
+    pub fn names(&self) -> Vec<String> {
+        let hostname = rustix::system::uname().nodename().to_string_lossy().into_owned();
+        let mut names = vec![self.ip.to_string()];
+        names.extend(
+            self.options
+                .advertise
+                .iter()
+                .chain([&hostname])
+                .filter_map(|it| super::parse_dns_name(it).ok()),
+        );
+        names.dedup();
+        names
+    }
+
+    /// Generates a scheduler's configuration. Only a founder can create the cell.
+    pub fn scheduler(&self, replica: u64, cluster: &str, is_founder: bool) -> Result<Files> {
+        let scheduler = generated::Scheduler {
+            replica,
+            data: self.layout.state("scheduler"),
+            tls: self.tls_files(&format!("scheduler-{replica}")).into(),
+            authority: self.layout.authority(),
+            names: self.names(),
+            raft: self.at(RAFT),
+            founders: BTreeMap::from_iter(is_founder.then(|| (replica.to_string(), self.at(RAFT)))),
+            nodes: self.at(NODES),
+            api: self.at(API),
+            docker: self.at(DOCKER),
+            forces_tls: true,
+            clusters: vec![cluster.to_owned()],
+        };
+        Ok(vec![text(Role::Scheduler, &scheduler.file())?])
     }
 
     pub fn host(&self, id: HostId, cell: &Cell) -> Result<Files> {
-        let datastores = self.datastores().into_iter();
-        let datastores: Value =
-            datastores.map(|(name, path)| json!({ "name": name, "path": path })).collect();
-        let mut node = json!({
-            "host_id": id.to_string(),
-            "host_name": self.name,
-            "cluster": cell.cluster,
-            "schedulers": cell.schedulers,
-            "api": [cell.api],
-            "tls": self.tls(&format!("node-{id}")),
-            "stream_listen": self.at(STREAMS),
-            "metrics_listen": self.at(METRICS),
-            "run_directory": self.layout.run(),
-            "state_directory": self.layout.state("node"),
-            "assets_directory": super::assets::directory(&self.layout),
-            "cgroup_parent": CGROUP,
-            "guest_egress": "allow",
-            "datastores": datastores,
-        });
+        let host = generated::Host {
+            id,
+            name: self.name.clone(),
+            cluster: cell.cluster.clone(),
+            schedulers: cell.schedulers.clone(),
+            tls: self.tls_files(&format!("node-{id}")).into(),
+            streams: self.at(STREAMS),
+            metrics: self.at(METRICS),
+            run: self.layout.run(),
+            node_state: self.layout.state("node"),
+            switch_state: self.layout.state("switch"),
+            assets: super::assets::directory(&self.layout),
+            datastores: self.datastores(),
+            closed_ports: [API, DOCKER, RAFT, NODES].map(|offset| self.port(offset)).into(),
+        };
+        let mut node = host.node();
+        node["api"] = json!([cell.api]);
+        node["cgroup_parent"] = json!(CGROUP);
         let is_chosen = self.options.set.iter().any(|it| it.starts_with("network_driver="));
         if cell.suits_kernel_driver && !is_chosen {
             match self.check_kernel_driver() {
@@ -164,21 +176,11 @@ impl Plan {
         for setting in &self.options.set {
             set(&mut node, setting).with_context(|| format!("--set {setting}"))?;
         }
-        let mut keeper = json!({
-            "host_id": id.to_string(),
-            "run_directory": node["run_directory"],
-            "datastores": node["datastores"],
-        });
+        let mut keeper = generated::Host::keeper(&node);
         if let Some(watchdog) = &self.options.watchdog {
             keeper["watchdog"] = json!(watchdog);
         }
-        let scheduler_ports = [API, DOCKER, RAFT, NODES].map(|offset| self.port(offset));
-        let switch = json!({
-            "run_directory": node["run_directory"],
-            "state_directory": self.layout.state("switch"),
-            "tunnel": self.at(STREAMS),
-            "own_ports": ([&[berth_node_switch::SSH_PORT], &scheduler_ports[..]].concat()),
-        });
+        let switch = host.switch(&node);
         // List the node's configuration file last so that it is written last: once it exists, the
         // machine counts as set up as a host.
         Ok(vec![
@@ -213,10 +215,6 @@ impl Plan {
         let file = |name: String| self.layout.etc().join(name);
         let (certificate, key) = (file(format!("{stem}.pem")), file(format!("{stem}.key")));
         TlsFiles { ca: file("ca.pem".to_owned()), certificate, key }
-    }
-
-    fn tls(&self, stem: &str) -> Value {
-        json!(config::tls::TlsSection::from(self.tls_files(stem)))
     }
 
     /// Parses the generated configuration files in the same way as the berth processes that will
@@ -280,7 +278,7 @@ mod tests {
     fn generated_config_is_valid_and_public_listeners_use_tls() {
         let plan = plan(&[]);
         let files =
-            [plan.scheduler(1, DEFAULT, None).unwrap(), plan.placeholder_host().unwrap()].concat();
+            [plan.scheduler(1, DEFAULT, true).unwrap(), plan.placeholder_host().unwrap()].concat();
         let machine = plan.parse(&files).unwrap();
         let (scheduler, node) = (machine.scheduler.unwrap(), machine.node.unwrap());
         assert_eq!((scheduler.api.tls, scheduler.docker.tls), (Some(true), Some(true)));

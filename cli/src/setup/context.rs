@@ -3,13 +3,14 @@
 //! Files in another user's home directory are written with that user's privileges, so a symbolic
 //! link there cannot redirect a write by root.
 
-use super::Layout;
+use super::{Layout, root};
 use crate::doctor::interfaces;
-use crate::verbs::connection::Profile;
+use crate::verbs::profile::Profile;
 use anyhow::{Context, Result, anyhow, ensure};
-use berth_cli_base::config::{self, Role, SchedulerConfig};
 use berth_cli_base::progress;
-use berth_wire::pki::{Authority, ISSUED_DAYS};
+use berth_client::CertificateOptions;
+use berth_client::view::{CertificateRequest, CertifiedRole};
+use berth_wire::pki::{self, Authority, ISSUED_DAYS};
 use berth_wire::tls::{self, Identity};
 use rustix::process::{Gid, Uid, geteuid};
 use rustix::thread::{set_thread_gid, set_thread_groups, set_thread_uid};
@@ -30,7 +31,7 @@ const ENGINE_SOCKET: &str = "/var/run/docker.sock";
 pub enum Verb {
     /// Issue a certificate and store it as a Docker context.
     ///
-    /// Run this on the machine where `berth init` ran.
+    /// Run this as root on a scheduler. `berth user remove` ends the user's access.
     #[command(after_help = "Examples:\n  \
         berth context create --user alice\n  \
         berth context create --user alice --admin\n  \
@@ -57,6 +58,9 @@ pub struct Create {
     /// Validity of the certificate in days, at most 825.
     #[arg(long, default_value_t = ISSUED_DAYS, value_parser = crate::verbs::auth::ca::parse_validity)]
     days: u32,
+    /// Address of the Docker API in the context [default: the schedulers' common DNS name, or else this machine].
+    #[arg(long, value_name = "HOST:PORT")]
+    docker_host: Option<String>,
     #[command(flatten)]
     layout: Layout,
 }
@@ -77,8 +81,8 @@ pub struct DockerContext {
     /// The CA certificate, client certificate and key, where present, as pairs of Docker's file
     /// name and the file's content.
     pub tls: Vec<(&'static str, String)>,
-    /// URL of the `/v1` API. Set only for an admin.
-    api: Option<String>,
+    /// URLs of the `/v1` API. Set only for an admin.
+    api: Option<Vec<String>>,
 }
 
 impl DockerContext {
@@ -120,11 +124,11 @@ impl DockerContext {
     }
 }
 
-pub fn run(Verb::Create(create): Verb) -> Result<()> {
+pub async fn run(Verb::Create(create): Verb) -> Result<()> {
     create.layout.require_privileges()?;
     if let Some(file) = &create.file {
         let subject = create.user.as_deref().unwrap_or(&create.name);
-        let archive = issue(&create, subject)?.archive()?;
+        let archive = issue(&create, subject).await?.archive()?;
         write_private(file, &archive)
             .with_context(|| format!("cannot write {}", file.display()))?;
         let (name, file) = (&create.name, file.display());
@@ -134,7 +138,7 @@ pub fn run(Verb::Create(create): Verb) -> Result<()> {
         return Ok(());
     }
     let user = User::find(create.user.as_deref())?;
-    let context = issue(&create, &user.name)?;
+    let context = issue(&create, &user.name).await?;
     let is_current = user
         .run_as(|| store(&context, &user))
         .with_context(|| format!("cannot write in {}", user.home.display()))?;
@@ -150,12 +154,21 @@ pub fn run(Verb::Create(create): Verb) -> Result<()> {
 
 /// Creates an admin Docker context for the user who runs `berth init` and, under sudo, also for
 /// `SUDO_USER`.
-pub(super) fn for_operator(layout: &Layout) {
+pub(super) async fn for_operator(layout: &Layout) {
+    let own = root::scheduler(layout).ok().map(|it| reachable(it.docker.listen).to_string());
     let sudo_user = std::env::var("SUDO_USER").ok().filter(|user| user != "root");
     for user in [None].into_iter().chain(sudo_user.map(Some)) {
         let (name, layout) = (DEFAULT_NAME.to_owned(), layout.clone());
-        let create = Create { name, user, admin: true, file: None, days: ISSUED_DAYS, layout };
-        if let Err(error) = run(Verb::Create(create)) {
+        let create = Create {
+            name,
+            user,
+            admin: true,
+            file: None,
+            days: ISSUED_DAYS,
+            docker_host: own.clone(),
+            layout,
+        };
+        if let Err(error) = run(Verb::Create(create)).await {
             progress::line(&format!("no Docker context: {error:#}; see `berth context create`"));
         }
     }
@@ -170,32 +183,64 @@ pub(super) fn reachable(listen: SocketAddr) -> SocketAddr {
     }
 }
 
-fn issue(create: &Create, subject: &str) -> Result<DockerContext> {
-    let no_ca_message = "this machine does not have the cell's certificate authority; run this where `berth init` \
-         ran";
-    let file = create.layout.config(Role::Scheduler);
-    ensure!(file.exists(), no_ca_message);
-    let scheduler: SchedulerConfig = config::load(&file, &[])?;
+/// Replaces the characters that a certificate does not allow.
+pub fn holder_name(user: &str) -> String {
+    user.chars()
+        .take(128)
+        .map(|it| if it.is_ascii_alphanumeric() || "-.".contains(it) { it } else { '_' })
+        .collect()
+}
+
+async fn issue(create: &Create, user: &str) -> Result<DockerContext> {
+    let scheduler = root::scheduler(&create.layout)?;
+    let subject = &holder_name(user);
+    if subject != user {
+        progress::line(&format!("the cell knows this user as {subject}"));
+    }
     let has_tls = scheduler.docker.listener().listener("docker").is_ok_and(|listener| listener.tls);
     ensure!(
         has_tls,
         "the Docker endpoint has no TLS; set DOCKER_HOST=tcp://{}",
         scheduler.docker.listen
     );
-    let authority = Authority::load(&scheduler.join.context(no_ca_message)?.authority)?
-        .issuing_for(create.days);
-    let identity = match create.admin {
-        true => Identity::new(authority.cell(), tls::Role::Client, subject),
-        false => Identity::new(authority.cell(), tls::Role::Endpoint, &scheduler.docker.endpoint),
+    let mut options = CertificateOptions::default();
+    (options.holder, options.days) = ((!create.admin).then(|| subject.clone()), Some(create.days));
+    let authority = Authority::load(&scheduler.authority_path())?
+        .issuing_for(create.days)
+        .for_holder(options.holder.as_deref());
+    let (role, identity) = match create.admin {
+        true => {
+            (CertifiedRole::Client, Identity::new(authority.cell(), tls::Role::Client, subject))
+        }
+        false => (
+            CertifiedRole::Endpoint,
+            Identity::new(authority.cell(), tls::Role::Endpoint, &scheduler.docker.endpoint),
+        ),
     };
-    let (certificate, key) = authority.issue(&identity, &[])?;
-    let host = reachable(scheduler.docker.listen).to_string();
+    let (signing_request, key) = pki::request()?;
+    let offline = authority.sign(&identity, &[], &signing_request)?;
+    let (client, request) =
+        (root::client(&scheduler)?, CertificateRequest { role, id: identity.id, signing_request });
+    let (issued, cell) =
+        tokio::join!(client.issue_certificate_with(&request, &options), client.signing());
+    let certificate = issued.map(|it| it.certificate).unwrap_or_else(|error| {
+        progress::line(&format!(
+            "signed without the cell, which lists the certificate at its first use: {error}"
+        ));
+        offline
+    });
+    let (cell, own) = (cell.unwrap_or_default(), reachable(scheduler.docker.listen));
+    let common = cell.dns_name.map(|name| format!("{name}:{}", own.port()));
+    let host = create.docker_host.clone().or(common).unwrap_or_else(|| own.to_string());
     let tls = vec![
         ("ca.pem", authority.certificate_pem().to_owned()),
         ("cert.pem", certificate),
         ("key.pem", key),
     ];
-    let api = create.admin.then(|| format!("https://{}", reachable(scheduler.api.listen)));
+    let url = root::url(&scheduler);
+    let api = create.admin.then(|| {
+        [url.clone()].into_iter().chain(cell.api.into_iter().filter(|it| *it != url)).collect()
+    });
     Ok(DockerContext {
         api,
         ..DockerContext::new(create.name.clone(), authority.cell(), &host, tls)
@@ -208,7 +253,7 @@ fn store(context: &DockerContext, user: &User) -> Result<bool> {
     let tls = context.store_in(&user.docker)?;
     let [ca, certificate, key] = ["ca.pem", "cert.pem", "key.pem"].map(|name| Some(tls.join(name)));
     if let Some(api) = context.api.clone() {
-        let profile = toml::to_string(&Profile { api: vec![api], ca, certificate, key })?;
+        let profile = toml::to_string(&Profile { api, ca, certificate, key })?;
         write_private(&user.home.join(Profile::FILE), profile.as_bytes())?;
     }
     let file = user.docker.join("config.json");
@@ -236,7 +281,10 @@ pub fn write_private(file: &Path, content: &[u8]) -> std::io::Result<()> {
     let mut partial = file.as_os_str().to_owned();
     partial.push(format!(".{}", std::process::id()));
     let mut open = fs::File::options().write(true).create_new(true).mode(0o600).open(&partial)?;
-    open.write_all(content).and_then(|()| open.sync_all()).and_then(|()| fs::rename(&partial, file))
+    open.write_all(content)
+        .and_then(|()| open.sync_all())
+        .and_then(|()| fs::rename(&partial, file))
+        .inspect_err(|_| drop(fs::remove_file(&partial)))
 }
 
 struct User {

@@ -4,8 +4,11 @@
 //! exists, `berth init` only starts the services, so an interrupted run can be repeated.
 
 use super::configs::{API, Cell, DEFAULT, Files, NODES, Options, Plan};
-use super::{Layout, START_TIMEOUT, assets, context, run_preflight_checks, systemd};
+use super::{
+    Layout, START_TIMEOUT, assets, context, membership, root, run_preflight_checks, systemd,
+};
 use crate::daemon::founding::{self, Permit};
+use crate::verbs::auth::sharing;
 use crate::verbs::auth::token::JOIN_SECONDS;
 use crate::verbs::output;
 use anyhow::{Context, Result, anyhow, ensure};
@@ -18,15 +21,17 @@ use berth_model::{CellId, HostId};
 use berth_node::options::HypervisorKind;
 use berth_scheduler::secret_keys::{self, KeyFile};
 use berth_wire::pki::{self, Authority};
-use berth_wire::tls::{self, Identity, Tls};
+use berth_wire::tls::{self, Identity};
 
 /// Maximum number of hosts that can join with the printed token.
 const HOSTS_PER_TOKEN: u32 = 100;
+/// A longer wait prints its reason.
+const QUIET_TIME: std::time::Duration = std::time::Duration::from_secs(10);
 
 /// Create a cell on this machine.
 ///
 /// Checks the machine, writes /etc/berth, starts the services, creates a Docker context for you,
-/// and prints the `berth join` commands for other machines. If the machine already has a cell, this
+/// and prints the `berth join` commands for other machines. On any scheduler of a cell, this
 /// starts any stopped services and prints new join commands.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
@@ -39,6 +44,9 @@ pub struct Arguments {
     no_host: bool,
     #[command(flatten)]
     options: Options,
+    /// DNS name that resolves to all schedulers. Their certificates and users' Docker contexts get it.
+    #[arg(long, value_name = "NAME", value_parser = super::parse_dns_name)]
+    dns_name: Option<String>,
     /// Create a cell with the CA that is in /etc/berth/pki already, and that no cell has used.
     #[arg(long)]
     unused_ca: bool,
@@ -59,7 +67,8 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         systemd::require()?;
     }
     let file = layout.config(Role::Scheduler);
-    if file.exists() {
+    let exists = file.exists();
+    if exists {
         ensure!(
             arguments.options == Options::default() && !arguments.no_host,
             "this machine already has a cell; edit the files in {}, or run `berth init` without \
@@ -69,27 +78,47 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     } else {
         create_cell(&arguments).await?;
     }
-    let scheduler: SchedulerConfig = config::load(&file, &[])?;
-    let join =
-        scheduler.join.as_ref().context("this scheduler has no CA; run this on the first one")?;
-    founding::check(&file, &scheduler, Authority::load(&join.authority)?.cell())?;
-    let all = [Role::Scheduler, Role::Keeper, Role::Switch, Role::Node].into_iter();
-    let roles: Vec<Role> = all.filter(|role| layout.config(*role).exists()).collect();
-    if arguments.no_start {
-        context::for_operator(layout);
-        return print_commands(layout, &roles);
+    let (scheduler, roles) = (root::scheduler(layout)?, layout.roles());
+    founding::check(&file, &scheduler, Authority::load(&scheduler.authority_path())?.cell())?;
+    let client = root::client(&scheduler)?;
+    if !arguments.no_start {
+        systemd::start(layout, &roles)?;
+    } else if !exists
+        || std::net::TcpStream::connect(context::reachable(scheduler.api.listen)).is_err()
+    {
+        context::for_operator(layout).await;
+        print_commands(layout, &roles)?;
+        let name = arguments.dns_name.map(|it| format!(" --dns-name {it}")).unwrap_or_default();
+        return output::line(&format!(
+            "\nThen run `berth init --no-start{name}`. It sets up volumes, and prints the `berth join` commands."
+        ));
     }
-    systemd::start(layout, &roles)?;
-    let client = admin_client(&scheduler)?;
-    wait("the scheduler", Role::Scheduler, async || Ok(client.cell().await.map(drop)?)).await?;
+    wait("the scheduler", Role::Scheduler, async || {
+        Ok(client.endpoint(&scheduler.docker.endpoint).await.map(drop)?)
+    })
+    .await?;
+    let mut store = VolumeStoreRequest { class: Some("*".to_owned()), ..Default::default() };
     if roles.contains(&Role::Node) {
         let node: NodeConfig = config::load(&layout.config(Role::Node), &[])?;
-        wait("the node", Role::Node, async || {
-            create_default_volume_store(&client, &node, &scheduler).await
-        })
-        .await?;
+        membership::await_node(&node, &[]).await?;
+        if let Some(first) =
+            node.datastores.first().filter(|it| it.path != layout.state("datastore"))
+        {
+            store =
+                VolumeStoreRequest { datastore: Some(first.name.clone()), ..Default::default() };
+        }
     }
-    context::for_operator(layout);
+    if let Err(error) =
+        create_default_volume_store(&client, &scheduler.docker.endpoint, &store).await
+    {
+        progress::line(&format!(
+            "warning: volumes need a store; run `berth init` again: {error:#}"
+        ));
+    }
+    if arguments.dns_name.is_some() {
+        sharing::share(&client, arguments.dns_name.clone()).await?;
+    }
+    context::for_operator(layout).await;
     print_join_commands(&client, &scheduler).await
 }
 
@@ -123,7 +152,7 @@ async fn create_cell(arguments: &Arguments) -> Result<()> {
         suits_kernel_driver: true,
     };
     let mut files = if arguments.no_host { Vec::new() } else { plan.host(id, &cell)? };
-    files.extend(plan.scheduler(1, cluster, None)?);
+    files.extend(plan.scheduler(1, cluster, true)?);
     prepare(&plan, &files, arguments.ignore_checks).await?;
     if is_new {
         Permit::Create.grant(&data, &cell_id)?;
@@ -132,10 +161,8 @@ async fn create_cell(arguments: &Arguments) -> Result<()> {
         true => Authority::load(&layout.authority())?,
         false => Authority::create(&cell_id, &layout.authority())?,
     };
-    let (ip, uname) = (plan.ip.to_string(), rustix::system::uname());
-    let mut names = vec![ip.as_str(), plan.options.advertise.as_deref().unwrap_or(&ip)];
-    names.extend(uname.nodename().to_str().ok().filter(|name| name.is_ascii() && !name.is_empty()));
-    names.dedup();
+    let (ip, names) = (plan.ip, plan.names());
+    let names = Vec::from_iter(names.iter().map(String::as_str));
     let mut subjects = vec![(tls::Role::Scheduler, "1".to_owned())];
     subjects.extend((!arguments.no_host).then(|| (tls::Role::Node, id.to_string())));
     for (role, id) in subjects {
@@ -186,27 +213,20 @@ pub(super) fn print_commands(layout: &Layout, roles: &[Role]) -> Result<()> {
     ))
 }
 
-/// Creates an admin client with a one-day certificate, whose files are deleted once loaded.
-fn admin_client(scheduler: &SchedulerConfig) -> Result<Client> {
-    let directory = &scheduler.join.as_ref().context("this scheduler has no CA")?.authority;
-    let authority = Authority::load(directory)?.issuing_for(1);
-    let identity = Identity::new(authority.cell(), tls::Role::Client, "berth-init");
-    let files = authority.issue_files(&identity, &[], directory, "berth-init")?;
-    let loaded = Tls::load(&files);
-    [files.certificate, files.key].iter().try_for_each(std::fs::remove_file)?;
-    Ok(Client::new(
-        &[format!("https://{}", context::reachable(scheduler.api.listen))],
-        Some(&loaded?),
-    )?)
-}
-
-pub(super) async fn wait(
+pub(super) async fn wait<T>(
     service_name: &str,
     role: Role,
-    is_ready: impl AsyncFn() -> Result<()>,
-) -> Result<()> {
+    is_ready: impl AsyncFn() -> Result<T>,
+) -> Result<T> {
     progress::line(&format!("waiting for {service_name}"));
-    let check_ready = || async { is_ready().await.map_err(|error| format!("{error:#}")) };
+    let (began, shown) = (clock::now(), std::cell::Cell::new(String::new()));
+    let show = |reason: &String| {
+        if began.elapsed() > QUIET_TIME && shown.replace(reason.clone()) != *reason {
+            progress::line(&format!("still waiting: {reason}"));
+        }
+    };
+    let check_ready =
+        || async { is_ready().await.map_err(|error| format!("{error:#}")).inspect_err(show) };
     clock::wait_until(START_TIMEOUT, check_ready).await.map_err(|reason| {
         anyhow!(
             "{service_name} is not ready: {reason}; see `journalctl -u berth-{role}` and `berth doctor`"
@@ -214,21 +234,14 @@ pub(super) async fn wait(
     })
 }
 
-/// Creates the endpoint's default volume store on the host's first datastore, unless the endpoint
-/// has a store. Fails until the host is connected.
+/// Does nothing if the endpoint has a store.
 async fn create_default_volume_store(
     client: &Client,
-    node: &NodeConfig,
-    scheduler: &SchedulerConfig,
+    endpoint: &str,
+    request: &VolumeStoreRequest,
 ) -> Result<()> {
-    let host = client.host(&node.host_id.to_string()).await?;
-    ensure!(host.state == "connected", "its host is {}", host.state);
-    let endpoint = &scheduler.docker.endpoint;
-    let stores = client.volume_stores(endpoint, &ListQuery::default()).await?;
-    if let Some(first) = node.datastores.first().filter(|_| stores.items.is_empty()) {
-        let request =
-            VolumeStoreRequest { datastore: Some(first.name.clone()), ..Default::default() };
-        client.set_volume_store(endpoint, DEFAULT_STORE, &request, &WriteOptions::NONE).await?;
+    if client.volume_stores(endpoint, &ListQuery::default()).await?.items.is_empty() {
+        client.set_volume_store(endpoint, DEFAULT_STORE, request, &WriteOptions::NONE).await?;
     }
     Ok(())
 }
@@ -253,13 +266,29 @@ async fn print_join_commands(client: &Client, scheduler: &SchedulerConfig) -> Re
     let mut text = format!(
         "The cell is ready. To add a host, run this on it as root within an hour:\n\n{hosts}"
     );
-    if let [only] = &client.replicas().await?.items[..] {
-        text +=
-            "\nTo tolerate the loss of this machine, run each of these on a different machine:\n\n";
-        for replica in [only.id + 1, only.id + 2] {
-            let grant = GrantView::JoinScheduler { replica };
-            text += &command(&format!("scheduler-{replica}"), grant, " --scheduler").await?;
-        }
+    let (replicas, mut numbers) =
+        (client.replicas().await?.items, client.signing().await?.next_replica..);
+    let down = replicas.iter().filter(|it| it.running == Some(false));
+    let lost = down.map(|it| {
+        (
+            format!("\nIf scheduler {} is lost, run this on its replacement:\n\n", it.id),
+            format!(" --replace={}", it.id),
+        )
+    });
+    let missing = (replicas.len()..3).map(|count| {
+        let title =
+            "\nTo tolerate the loss of a scheduler, run each of these on a different machine:\n\n";
+        (if count == replicas.len() { title } else { "" }.to_owned(), String::new())
+    });
+    for ((title, flag), replica) in lost.chain(missing).zip(&mut numbers) {
+        text += &title;
+        text += &command(
+            &format!("scheduler-{replica}"),
+            GrantView::JoinScheduler { replica },
+            &format!(" --scheduler{flag}"),
+        )
+        .await?;
     }
+    text += "\nKeep a copy of /etc/berth/pki and /etc/berth/secret-keys outside the cell. A restore needs them.\n";
     output::text(&text)
 }

@@ -3,10 +3,13 @@
 //! | file | contents |
 //! |---|---|
 //! | `init`, `join` | setup of the first machine, and of further machines |
+//! | `membership` | checks of a host against the cell, before and after a change |
+//! | `readdress`, `datastore` | changes to an installed machine, which `edit` writes |
 //! | `configs` | the configuration files that both write |
 //! | `systemd` | installing and starting the units |
 //! | `assets` | the guest kernel and initramfs |
 //! | `context` | a user's Docker context |
+//! | `root` | the credential of root on a scheduler |
 //! | `secret_key` | the keys that encrypt secrets |
 //! | `shutdown` | draining a host before it shuts down |
 //! | `manual` | man pages and shell completions |
@@ -14,9 +17,14 @@
 pub mod assets;
 pub mod configs;
 pub mod context;
+pub mod datastore;
+mod edit;
 pub mod init;
 pub mod join;
 pub mod manual;
+mod membership;
+pub mod readdress;
+pub mod root;
 pub mod secret_key;
 pub mod shutdown;
 mod systemd;
@@ -51,6 +59,18 @@ impl Layout {
         self.etc().join(format!("{role}.toml"))
     }
 
+    pub fn system() -> Layout {
+        Layout { root: "/".into() }
+    }
+
+    /// Returns the roles that this machine has.
+    fn roles(&self) -> Vec<Role> {
+        [Role::Scheduler, Role::Keeper, Role::Switch, Role::Node]
+            .into_iter()
+            .filter(|role| self.config(*role).exists())
+            .collect()
+    }
+
     fn authority(&self) -> PathBuf {
         self.etc().join("pki")
     }
@@ -82,6 +102,17 @@ impl Layout {
         }
         Ok(())
     }
+}
+
+pub fn parse_dns_name(text: &str) -> Result<String, String> {
+    let is_label = |it: &str| {
+        it.starts_with(|it| it != '-')
+            && it.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'-')
+    };
+    let is_name = text.len() <= 128 && text.split('.').all(is_label);
+    is_name
+        .then(|| text.to_owned())
+        .ok_or_else(|| "expected a DNS name of up to 128 characters, without a port".to_owned())
 }
 
 fn parse_root(text: &str) -> std::io::Result<PathBuf> {

@@ -56,11 +56,14 @@ pub fn start(layout: &Layout, roles: &[Role]) -> Result<()> {
         }
         systemctl(&["daemon-reload"])?;
     }
+    control(&["enable", "--now", "berth.target"], roles)
+}
+
+/// Runs a command of systemctl for the services of `roles`.
+pub fn control(command: &[&str], roles: &[Role]) -> Result<()> {
     let units: Vec<String> = roles.iter().map(|role| format!("berth-{role}.service")).collect();
-    let units = units.iter().map(String::as_str);
-    let arguments: Vec<&str> =
-        ["enable", "--now", "berth.target"].into_iter().chain(units).collect();
-    systemctl(&arguments).map(drop)
+    systemctl(&Vec::from_iter(command.iter().copied().chain(units.iter().map(String::as_str))))
+        .map(drop)
 }
 
 pub fn systemctl(arguments: &[&str]) -> Result<String> {

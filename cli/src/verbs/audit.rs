@@ -5,7 +5,7 @@ use crate::verbs::output::{self, Format};
 use anyhow::Result;
 use berth_cli_base::{clock, progress, units};
 use berth_client::AuditQuery;
-use berth_client::view::AuditEntry;
+use berth_client::view::NamedAuditEntry;
 use std::collections::BTreeMap;
 
 /// Show the audit log: changes, denials, execs, attaches and copies.
@@ -20,7 +20,7 @@ pub struct Arguments {
     /// Show only entries of this endpoint.
     #[arg(long)]
     endpoint: Option<String>,
-    /// Show only entries of this principal or token name.
+    /// Show only entries of this user, principal or token name.
     #[arg(long)]
     principal: Option<String>,
     /// Show only the entry of this request.
@@ -52,7 +52,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     (query.result, query.limit) = (result, Some(limit));
     let (client, mut logs, mut failures) = (connection.client()?, BTreeMap::new(), Vec::new());
     for (_, server) in client.each() {
-        match server.audit(&query).await {
+        match server.named_audit(&query).await {
             Ok(log) => drop(logs.insert(log.replica, log)),
             Err(error) => failures.push(anyhow::Error::from(error)),
         }
@@ -69,8 +69,8 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         ));
     }
     let has_more = logs.values().any(|log| log.more);
-    let mut entries: Vec<AuditEntry> = logs.into_values().flat_map(|log| log.items).collect();
-    entries.sort_by_key(|entry| entry.at_ms);
+    let mut entries: Vec<NamedAuditEntry> = logs.into_values().flat_map(|log| log.items).collect();
+    entries.sort_by_key(|it| it.entry.at_ms);
     let older = entries.len().saturating_sub(limit as usize);
     if has_more || older > 0 {
         progress::line("older entries are not shown; use --limit or --until");
@@ -78,10 +78,11 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     show(&entries[older..], connection.output)
 }
 
-fn show(entries: &[AuditEntry], format: Format) -> Result<()> {
-    let row = |entry: &AuditEntry| {
+fn show(entries: &[NamedAuditEntry], format: Format) -> Result<()> {
+    let row = |NamedAuditEntry { entry, user }: &NamedAuditEntry| {
         vec![
             units::time(entry.at_ms),
+            user.clone().unwrap_or_default(),
             entry.token.as_ref().map_or(entry.principal.clone(), |name| format!("token/{name}")),
             entry.endpoint.clone(),
             entry.result.clone(),
@@ -90,7 +91,7 @@ fn show(entries: &[AuditEntry], format: Format) -> Result<()> {
             entry.request_id.clone(),
         ]
     };
-    let header = ["time", "principal", "endpoint", "result", "action", "object", "request"];
+    let header = ["time", "user", "principal", "endpoint", "result", "action", "object", "request"];
     match format {
         Format::Table => output::table(&header, entries.iter().map(row).collect()),
         Format::Json => {

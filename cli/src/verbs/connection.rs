@@ -2,6 +2,8 @@
 
 use super::auth::secret::{self, Secret};
 use super::output::Format;
+use super::profile::Profile;
+use crate::setup::{Layout, root};
 use anyhow::{Context, Result, bail};
 use berth_client::{Client, Security};
 use berth_wire::tls::{Tls, TlsFiles, Trust};
@@ -35,44 +37,42 @@ pub struct Connection {
     pub output: Format,
 }
 
-/// Default connection settings, used if `--api` is not set. `berth context create --admin` writes
-/// them.
-#[derive(serde::Serialize, serde::Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Profile {
-    pub api: Vec<String>,
-    pub ca: Option<PathBuf>,
-    pub certificate: Option<PathBuf>,
-    pub key: Option<PathBuf>,
-}
-
-impl Profile {
-    /// Path of the file with the default connection settings, relative to the home directory.
-    pub const FILE: &str = ".config/berth/client.toml";
-
-    fn load() -> Result<Profile> {
-        let file = std::env::home_dir().map(|home| home.join(Self::FILE));
-        let Some(file) = file.filter(|file| file.exists()) else {
-            let api = vec!["http://127.0.0.1:7101".to_owned()];
-            return Ok(Profile { api, ca: None, certificate: None, key: None });
-        };
-        let read = || anyhow::Ok(toml::from_str(&std::fs::read_to_string(&file)?)?);
-        read().with_context(|| format!("cannot read {}", file.display()))
-    }
-}
-
 impl Connection {
     pub fn client(&self) -> Result<Client> {
-        if !self.api.is_empty() {
+        if !self.api.is_empty()
+            && (self.ca.is_some() || !self.api.iter().all(|it| it.starts_with("https:")))
+        {
             return self.connect();
         }
-        let (profile, flags) = (Profile::load()?, self.clone());
+        let Some(profile) = Profile::load()? else { return self.without_profile() };
+        let flags = self.clone();
         let (certificate, key) = match flags.certificate.is_some() || flags.key.is_some() {
             true => (flags.certificate.clone(), flags.key.clone()),
             false => (profile.certificate, profile.key),
         };
         let ca = flags.ca.clone().or(profile.ca);
-        Connection { api: profile.api, ca, certificate, key, ..flags }.connect()
+        if !flags.api.is_empty() {
+            return Connection { ca, certificate, key, ..flags }.connect();
+        }
+        Ok(Connection { api: profile.api, ca, certificate, key, ..flags }
+            .connect()?
+            .on_schedulers(Profile::learn))
+    }
+
+    fn without_profile(&self) -> Result<Client> {
+        if !self.api.is_empty() {
+            return self.connect();
+        }
+        let has_credential = self.certificate.is_some() || self.credential()?.is_some();
+        match root::scheduler(&Layout::system()) {
+            Ok(own) if !has_credential && root::url(&own).starts_with("https:") => {
+                root::client(&own)
+            }
+            Ok(_) | Err(_) => {
+                Connection { api: vec!["http://127.0.0.1:7101".to_owned()], ..self.clone() }
+                    .connect()
+            }
+        }
     }
 
     /// Returns the token from `--token` or `--token-file`.
@@ -88,7 +88,9 @@ impl Connection {
             (Some(ca), Some(certificate), Some(key)) => {
                 let files =
                     TlsFiles { ca: ca.clone(), certificate: certificate.clone(), key: key.clone() };
-                let tls = Tls::load(&files).context("cannot load the certificate")?;
+                let tls = Tls::load(&files).context(
+                    "cannot load the certificate (`berth context create` issues a new one)",
+                )?;
                 Client::with(&self.api, Security::Certificate(&tls))?
             }
             (Some(ca), None, None) => {

@@ -21,6 +21,7 @@ pub mod network;
 pub mod output;
 pub mod placement;
 mod polling;
+pub mod profile;
 pub mod rejection;
 pub mod secret;
 pub mod selector;

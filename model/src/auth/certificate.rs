@@ -24,6 +24,33 @@ impl CertificateSubject {
         Self { role: role.into(), id: id.into() }
     }
 
+    /// The subject whose revocation covers all certificates of a user.
+    pub fn of_user(name: &str) -> Self {
+        Self::new("client", name)
+    }
+
+    /// Adds the holder of a tenant's certificate to its ID.
+    #[must_use]
+    pub fn held_by(self, user: Option<&str>) -> Self {
+        let Some(user) = user else { return self };
+        Self { id: format!("{}/{user}", self.id), ..self }
+    }
+
+    /// The ID without a holder.
+    pub fn name(&self) -> &str {
+        self.id.split_once('/').map_or(&self.id, |(name, _)| name)
+    }
+
+    /// `None` for a process, and for a certificate that the users of an endpoint share.
+    pub fn user(&self) -> Option<&str> {
+        if self.role == "client" { Some(&self.id) } else { Some(self.id.split_once('/')?.1) }
+    }
+
+    /// The subjects whose revocation covers this one.
+    pub fn revocable_as(&self) -> impl Iterator<Item = Self> {
+        [Self::new(&self.role, self.name())].into_iter().chain(self.user().map(Self::of_user))
+    }
+
     /// Whether the subject's role and ID are valid for use in a certificate.
     pub fn is_well_formed(&self) -> bool {
         [&self.role, &self.id].into_iter().all(|word| {
@@ -53,7 +80,7 @@ pub struct Revocation {
     /// Certificates issued up to this time are revoked.
     pub at: Timestamp,
     /// The time by which all certificates that this revocation covers have expired. The revocation
-    /// is deleted at that time.
+    /// may be deleted from then on.
     pub ends: Timestamp,
 }
 

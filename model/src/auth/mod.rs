@@ -1,4 +1,5 @@
 //! Tokens, roles and certificates.
 
 pub mod certificate;
+pub mod credentials;
 pub mod token;

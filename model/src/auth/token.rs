@@ -89,6 +89,11 @@ pub struct Token {
 }
 
 impl Token {
+    /// `None` for a token that was created below feature level 15.
+    pub fn holder(&self) -> Option<&str> {
+        self.meta.labels.get(super::credentials::HOLDER_LABEL).map(String::as_str)
+    }
+
     /// Whether `presented` matches the token's ID and secret, and the token has not expired.
     pub fn admits(&self, presented: &Credential, now: Timestamp) -> bool {
         let unexpired = self.expires_at.is_none_or(|end| now < end);

@@ -108,6 +108,7 @@ impl CommandBody {
             CommandBody::Service(_) => "service",
             CommandBody::Recovery(_) => "recovery",
             CommandBody::Protection(_) => "protection",
+            CommandBody::Credential(_) => "credential",
             CommandBody::Secret(_) => "secret",
         }
     }
@@ -212,6 +213,7 @@ impl CommandBody {
             | CommandBody::DrainHosts { .. }
             | CommandBody::Recovery(_)
             | CommandBody::Protection(_)
+            | CommandBody::Credential(_)
             | CommandBody::ReleaseBrake { .. } => false,
         }
     }
@@ -222,6 +224,7 @@ impl CommandBody {
     pub fn level(&self) -> FeatureLevel {
         if let CommandBody::Recovery(_)
         | CommandBody::Protection(_)
+        | CommandBody::Credential(_)
         | CommandBody::ChangeSettings {
             record: Record::Cell | Record::Host(_) | Record::Datastore(_) | Record::Volume(_),
             ..

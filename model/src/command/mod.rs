@@ -556,6 +556,7 @@ pub enum CommandBody {
     Secret(Box<crate::secret::SecretCommand>),
     Recovery(Box<crate::recovery::RecoveryCommand>),
     Protection(Box<crate::protection::ProtectionCommand>),
+    Credential(Box<crate::auth::credentials::CredentialCommand>),
 }
 
 impl CommandBody {

@@ -49,3 +49,28 @@ pub struct AuditView {
     /// Whether older entries match too.
     pub more: bool,
 }
+
+/// One line of the audit log. It never contains a request body, a header or a secret.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "AuditEntry")]
+pub struct NamedAuditEntry {
+    #[serde(flatten)]
+    pub entry: AuditEntry,
+    /// The holder of the certificate or token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user: Option<String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "AuditView")]
+pub struct NamedAuditView {
+    pub cell: String,
+    /// The replica whose log this is.
+    pub replica: u64,
+    /// The number of replicas in the cell.
+    pub replicas: u32,
+    /// The newest matching entries, oldest first.
+    pub items: Vec<NamedAuditEntry>,
+    /// Whether older entries match too.
+    pub more: bool,
+}

@@ -9,6 +9,9 @@ pub const NAME_MAX: u32 = 255;
 /// Pattern for the ID in a certificate's subject.
 pub const CERTIFIED: &str = "^[A-Za-z0-9_.-]+$";
 pub const CERTIFIED_MAX: u32 = 128;
+/// The holder of a token that a tenant has created ends in `@ENDPOINT`.
+pub const HOLDER: &str = "^[A-Za-z0-9_.@-]+$";
+pub const DNS_NAME: &str = "^[A-Za-z0-9][A-Za-z0-9.-]*$";
 /// Pattern for container VM names. As in the Docker API, a name has at least two characters.
 pub const CONTAINER_NAME: &str = "^[A-Za-z0-9][A-Za-z0-9_.-]+$";
 /// Pattern for label names. It excludes `=`, which ends the name in a filter.

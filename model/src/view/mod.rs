@@ -17,6 +17,7 @@ mod cluster;
 mod container_network;
 mod container_options;
 mod container_vm;
+mod credentials;
 mod datastore;
 mod demand;
 mod endpoint;
@@ -28,6 +29,7 @@ mod explanation;
 mod host;
 mod image;
 mod incident;
+mod joining;
 mod migration;
 mod monitoring;
 mod mount;
@@ -53,7 +55,7 @@ mod volume;
 mod volume_job;
 mod what_if;
 
-pub use audit::{AuditEntry, AuditView};
+pub use audit::{AuditEntry, AuditView, NamedAuditEntry, NamedAuditView};
 pub use availability::{AvailabilityPatch, AvailabilityPolicyView, AvailabilityView};
 pub use capacity::{AfterLossView, CapacityRequest, CapacityView, ClusterCapacityView};
 pub use cell::{CellView, ReadinessView, ReplicaView, RollCallView};
@@ -70,6 +72,9 @@ pub use container_options::{
 };
 pub use container_vm::{
     ContainerVmRequest, ContainerVmView, NetworkKind, StateView, StopRequest, TrialView,
+};
+pub use credentials::{
+    CredentialView, CredentialsView, RemovedUserView, SigningRequest, SigningView, WithWarning,
 };
 pub use datastore::{DatastoreChange, DatastoreView};
 pub use demand::{DemandRequest, DemandView, DiskRequest};
@@ -97,6 +102,7 @@ pub use image::{ImageView, PullPolicy, PullProgressView, PullRequest, RegistryCr
 pub use incident::{
     CasualtyView, EvidenceView, IncidentView, LeftRunView, LossView, MilestoneView,
 };
+pub use joining::{JoinCheckRequest, JoinCheckView, JoinedHostView};
 pub use migration::{
     AdviceView, HostDrainView, HostDrainsView, ImbalanceView, LeavingState, LeavingStorageView,
     LeavingView, MigrationOptions, MigrationRequest, MigrationView, MigrationsView, ProposalView,

@@ -5,6 +5,8 @@
 //! durations come from the async runtime's timers, which are monotonic.
 
 use berth_model::Timestamp;
+use berth_model::self_check::CLOCK_TOLERANCE_MS;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{SystemTime, UNIX_EPOCH};
 use std::{fs, io};
 
@@ -20,6 +22,24 @@ pub fn since_boot_ms() -> u64 {
 pub fn now() -> Timestamp {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Timestamp(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
+}
+
+/// The cell's time at this host's boot, as the leader's last message implies it, or 0.
+static BOOTED_AT_MS: AtomicU64 = AtomicU64::new(0);
+
+pub fn set_cell_time(time: Timestamp) {
+    BOOTED_AT_MS.store(time.0.saturating_sub(since_boot_ms()), Relaxed);
+}
+
+/// Like [`now`], but returns the cell's time if this host's clock is far from it.
+pub fn cell_time() -> Timestamp {
+    let (own, booted_at_ms) = (now(), BOOTED_AT_MS.load(Relaxed));
+    let cell_ms = booted_at_ms + since_boot_ms();
+    if booted_at_ms == 0 || own.0.abs_diff(cell_ms) <= CLOCK_TOLERANCE_MS {
+        own
+    } else {
+        Timestamp(cell_ms)
+    }
 }
 
 /// Milliseconds on one host's clock, which advances while the host is suspended.

@@ -25,6 +25,7 @@ mod mount_point;
 mod registrar;
 
 pub use marker::MARKER;
+pub use mount_point::{FirstMount, expect_existing};
 pub use registrar::{
     DatastoreCheck, DatastoreSurvey, Reached, ReachedReader, Registrar, RegistrarOptions,
 };

@@ -4,8 +4,34 @@
 //! `<state directory>/mounts/<datastore>` contains the mount point that last held the datastore.
 
 use super::{Datastore, DatastoreError, DatastoreOptions};
-use berth_node_base::mounts::MountRecord;
-use std::path::Path;
+use berth_node_base::mounts::{self, MountRecord};
+use std::path::{Path, PathBuf};
+
+pub(super) const RECORDS: &str = "mounts";
+
+/// The mount on which a datastore was found.
+#[derive(Clone, Debug, Default)]
+pub struct FirstMount(Option<PathBuf>);
+
+impl FirstMount {
+    pub fn of(options: &DatastoreOptions) -> FirstMount {
+        FirstMount(mounts::point_of(&options.path))
+    }
+
+    /// Whether the directory was only a mount point then, and has been mounted since.
+    pub fn is_covered(&self, options: &DatastoreOptions) -> bool {
+        self.0
+            .as_ref()
+            .zip(mounts::point_of(&options.path))
+            .is_some_and(|(old, new)| new != *old && new.starts_with(old))
+    }
+}
+
+/// Makes the node with this state directory wait for the datastore, and never create it.
+pub fn expect_existing(options: &DatastoreOptions, state_directory: &Path) -> std::io::Result<()> {
+    std::fs::create_dir_all(state_directory.join(RECORDS))?;
+    MountRecord(state_directory.join(RECORDS).join(&options.name)).update(&options.path)
+}
 
 /// Like [`Datastore::register`], but fails if the directory has no marker file although this host
 /// has used the datastore. A mount proves nothing: a server can export an empty directory.
@@ -19,6 +45,12 @@ pub(super) fn register(
     if is_unmarked && record.covers(&options.path).unwrap_or(true) {
         let (name, path) = (options.name.clone(), options.path.clone());
         return Err(DatastoreError::NotMounted { name, path, record: record.0 });
+    }
+    if is_unmarked && mounts::missing_for(&options.path).is_some() {
+        return Err(DatastoreError::Missing {
+            name: options.name.clone(),
+            path: options.path.clone(),
+        });
     }
     let datastore = Datastore::register(options)?;
     if let Err(error) = record.update(&options.path) {

@@ -8,13 +8,13 @@
 //! - For starting new VMs, a datastore counts as unreachable once a probe has hung for a minute, or
 //!   for a few seconds if the keeper has also lost its lease there.
 
-use super::{Datastore, DatastoreError, DatastoreOptions, mount_point};
+use super::{Datastore, DatastoreError, DatastoreOptions, FirstMount, mount_point};
 use berth_model::cluster::host::DatastoreFacts;
 use berth_model::{DatastoreFault, DatastoreId};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -70,7 +70,7 @@ pub struct RegistrarOptions<'a> {
 impl Registrar {
     pub fn new<'a>(options: impl Into<RegistrarOptions<'a>>) -> (Registrar, ReachedReader) {
         let RegistrarOptions { datastores, state_directory } = options.into();
-        Registrar::of(datastores, Some(&state_directory.join("mounts")))
+        Registrar::of(datastores, Some(&state_directory.join(mount_point::RECORDS)))
     }
 
     fn of(
@@ -132,6 +132,7 @@ struct WatchedDatastore {
     records_directory: Option<PathBuf>,
     /// Result of the last successful probe.
     found: Option<ProbeResult>,
+    first_mount: Arc<OnceLock<FirstMount>>,
     /// The last probe's failure, if the datastore is unreachable.
     failure: Option<ProbeFailure>,
     slowness: SlownessTracker,
@@ -161,6 +162,7 @@ impl WatchedDatastore {
             options,
             records_directory,
             found: None,
+            first_mount: Arc::default(),
             failure: None,
             slowness: SlownessTracker::default(),
             pending: None,
@@ -212,8 +214,17 @@ impl WatchedDatastore {
         let registered = self.found.as_ref().map(|(datastore, _)| datastore.clone());
         let (options, records_directory, since) =
             (self.options.clone(), self.records_directory.clone(), Instant::now());
+        let first_mount = Arc::clone(&self.first_mount);
         let run_probe = move || {
-            let outcome = register_and_probe(registered, &options, records_directory.as_deref());
+            let mut outcome =
+                register_and_probe(registered, &options, records_directory.as_deref());
+            if outcome.is_ok() {
+                first_mount.get_or_init(|| FirstMount::of(&options));
+            } else if matches!(outcome, Err(DatastoreError::OtherName { .. }))
+                && first_mount.get().is_some_and(|it| it.is_covered(&options))
+            {
+                outcome = register_and_probe(None, &options, records_directory.as_deref());
+            }
             // Ignore a send error: the receiver is dropped only when the node shuts down.
             let _ = sender.send((since.elapsed(), outcome));
         };
@@ -237,6 +248,9 @@ impl WatchedDatastore {
             Ok(found) => {
                 if self.failure.take().is_some() {
                     tracing::info!(datastore = name, "datastore is reachable again");
+                }
+                if self.found.as_ref().is_some_and(|old| old.0.id != found.0.id) {
+                    self.first_mount = Arc::default();
                 }
                 self.found = Some(found);
             }

@@ -14,6 +14,7 @@ use berth_model::HostId;
 use berth_model::availability::witness::Fence;
 use berth_node_base::error_chain::with_causes;
 use berth_node_base::files::is_full;
+use berth_node_datastore::FirstMount;
 use berth_node_datastore::lease::{self, APPLIED_FENCES_MAX, LeaseRecord};
 use berth_node_datastore::locks::OwnLock;
 use berth_node_datastore::{Datastore, DatastoreOptions};
@@ -31,6 +32,7 @@ struct LeaseWriter {
     /// The first datastore that was found at the configured path. A renewal fails if the path later
     /// holds a different datastore.
     datastore: Option<Datastore>,
+    first_mount: FirstMount,
     lock: OwnLock,
     copies: PathBuf,
     /// The fences last copied to `copies`, the local directory that the node checks before a
@@ -55,6 +57,7 @@ pub(super) fn start(
         boot: boot.to_owned(),
         counter: berth_node_base::randomness::number(),
         datastore: None,
+        first_mount: FirstMount::default(),
         lock: OwnLock::default(),
         copies: fences::copies(&keeper.run_directory).join(&options.name),
         copied: None,
@@ -95,7 +98,9 @@ pub(super) fn start(
 impl LeaseWriter {
     fn renew(&mut self, renewal: Renewal) -> Result<Vec<Fence>, String> {
         let datastore = self.datastore.clone().map_or_else(|| self.find(), Ok)?;
-        self.datastore = Some(datastore.clone());
+        if self.datastore.replace(datastore.clone()).is_none() {
+            self.first_mount = FirstMount::of(&self.options);
+        }
         let directory = fences::directory(&datastore.path, self.host);
         if !renewal.spent.is_empty()
             && let Err(error) = fences::delete(&directory, &renewal.spent)
@@ -111,6 +116,10 @@ impl LeaseWriter {
         self.write(&datastore.lease(self.host), renewal).map_err(|error| error.to_string())?;
         let fences = read_fences(&directory).map_err(|error| error.to_string())?;
         if self.find()?.id != datastore.id {
+            if self.first_mount.is_covered(&self.options) {
+                (self.datastore, self.lock) = (None, OwnLock::default());
+                return Err("the datastore was mounted late; the next renewal uses it".to_owned());
+            }
             return Err(
                 "the path holds a different datastore than before; restart the keeper if that is \
                  intended"

@@ -32,7 +32,7 @@ pub(crate) async fn run(datastores: ReachedReader) {
     loop {
         tokio::time::sleep(PERIOD).await;
         readings.pop_front();
-        readings.push_back(clock::now());
+        readings.push_back(clock::now().min(clock::cell_time()));
         let now = readings.iter().copied().min().unwrap_or_default();
         // A datastore that hangs blocks only one thread.
         sweeps.retain(|_, sweep: &mut JoinHandle<()>| !sweep.is_finished());

@@ -57,8 +57,10 @@ pub(crate) fn keep_delta(directory: &Path, container: ContainerId) -> io::Result
         // This fails if the datastore is not mounted.
         return sync_directory(&root.join("containers"));
     }
-    let mut id =
-        ReplacedDiskId { replaced_at: clock::now(), owner: DiskOwner::Container(container) };
+    let mut id = ReplacedDiskId {
+        replaced_at: clock::now().max(clock::cell_time()),
+        owner: DiskOwner::Container(container),
+    };
     while path_of(root, id).try_exists()? {
         id.replaced_at.0 += 1;
     }

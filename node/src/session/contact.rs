@@ -59,6 +59,7 @@ impl Session {
     }
 
     pub(super) fn compare_clock(&self, leader: berth_model::Timestamp) {
+        berth_node_base::clock::set_cell_time(leader);
         let is_wrong = leader.0.abs_diff(berth_node_base::clock::now().0) > CLOCK_TOLERANCE_MS;
         self.dependencies
             .contact

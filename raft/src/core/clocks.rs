@@ -13,11 +13,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use crate::clock::Moment;
+use crate::clock::{Moment, NEAR_MS, choose_time};
 use crate::options::ReplicaId;
-
-/// Clocks that differ by at most this many milliseconds are considered to agree.
-const NEAR_MS: u64 = 60_000;
 
 /// Maximum age of a peer's reported wall-clock time. Older reports are ignored, because the peer's
 /// clock may have been set since.
@@ -77,27 +74,41 @@ impl Clocks {
         now: Moment,
         voters: &BTreeSet<ReplicaId>,
     ) -> Option<u64> {
+        let times = self.readings(own, now, voters)?;
+        // With an even number of clock samples, use the earlier of the two middle times. Tokens and
+        // reservations expire by this time, and expiring them late is recoverable, while expiring
+        // them early is not.
+        Some(choose_time(now.wall_ms, times[(times.len() - 1) / 2]))
+    }
+
+    /// Returns the time to go back to, if the clocks of most voters are far behind the last timestamp.
+    pub(crate) fn corrected_time(
+        &self,
+        own: ReplicaId,
+        now: Moment,
+        voters: &BTreeSet<ReplicaId>,
+        last_ms: u64,
+    ) -> Option<u64> {
+        let time = choose_time(now.wall_ms, self.readings(own, now, voters)?[voters.len() / 2]);
+        (time.saturating_add(NEAR_MS) < last_ms).then_some(time)
+    }
+
+    /// Returns the times of at least a majority of the voters, in ascending order.
+    fn readings(
+        &self,
+        own: ReplicaId,
+        now: Moment,
+        voters: &BTreeSet<ReplicaId>,
+    ) -> Option<Vec<u64>> {
         let others = voters.iter().filter(|id| **id != own);
         let samples = others.filter_map(|id| self.peers.get(id));
         let samples =
             samples.filter(|seen| now.at.saturating_duration_since(seen.at) <= SAMPLE_TTL);
         let mut times: Vec<u64> = samples.map(|seen| seen.extrapolate_to(now.at)).collect();
         times.push(now.wall_ms);
-        if times.len() <= voters.len() / 2 {
-            return None;
-        }
         times.sort_unstable();
-        // With an even number of clock samples, use the earlier of the two middle times. Tokens and
-        // reservations expire by this time, and expiring them late is recoverable, while expiring
-        // them early is not.
-        Some(choose_time(now.wall_ms, times[(times.len() - 1) / 2]))
+        (times.len() > voters.len() / 2).then_some(times)
     }
-}
-
-/// Returns the local time `own` if it is within `NEAR_MS` of the reference time `theirs`, and
-/// otherwise `theirs`.
-fn choose_time(own: u64, theirs: u64) -> u64 {
-    if theirs.abs_diff(own) <= NEAR_MS { own } else { theirs }
 }
 
 #[cfg(test)]
@@ -153,5 +164,26 @@ mod tests {
         clocks.record_peer_time(2, NOON + HOUR_MS, at);
         let now = Moment { at: at + 2 * SAMPLE_TTL, wall_ms: NOON + HOUR_MS };
         assert_eq!(clocks.majority_time(1, now, &BTreeSet::from([1, 2, 3])), None);
+    }
+
+    #[test]
+    fn time_goes_back_only_if_most_voters_are_behind() {
+        let (at, last_ms) = (crate::clock::now(), 9_000_000);
+        let corrected = |voters: u64, times: &[u64]| {
+            let mut clocks = Clocks::new(last_ms, at);
+            (2..).zip(&times[1..]).for_each(|(peer, ms)| clocks.record_peer_time(peer, *ms, at));
+            clocks.corrected_time(
+                1,
+                Moment { at, wall_ms: times[0] },
+                &(1..=voters).collect(),
+                last_ms,
+            )
+        };
+        assert_eq!(corrected(1, &[1_000_000]), Some(1_000_000));
+        assert_eq!(corrected(1, &[last_ms - NEAR_MS]), None);
+        assert_eq!(corrected(3, &[1_000_000]), None);
+        assert_eq!(corrected(3, &[1_000_000, last_ms]), None);
+        assert_eq!(corrected(3, &[0, 1_000_000]), Some(1_000_000));
+        assert_eq!(corrected(3, &[last_ms, 1_000_000, 1_000_000]), Some(1_000_000));
     }
 }

@@ -5,7 +5,7 @@ use raft::StateRole;
 
 use super::Core;
 use super::proposals::{self, PendingProposal};
-use crate::batch::{Batch, Blob};
+use crate::batch::{Batch, Blob, REWINDS};
 use crate::handle::{ProposalReply, ProposeError, Urgency};
 use crate::log::Position;
 use crate::machine::StateMachine;
@@ -63,15 +63,22 @@ impl<M: StateMachine> Core<M> {
 
     fn propose_batch(&mut self) -> bool {
         let Some(pack) = self.proposals.pack() else { return false };
-        let time_ms = self.time();
+        let last_ms = self.progress.stamped_ms.max(self.progress.applied_ms);
+        let voters = &self.members.current().voters;
+        let corrected = self
+            .clocks
+            .corrected_time(self.options.id, self.now, voters, last_ms)
+            .filter(|_| self.machine.can_rewind());
+        let time_ms = corrected.unwrap_or_else(|| self.time().max(last_ms));
+        let context = corrected.map_or_else(Vec::new, |_| REWINDS.to_vec());
         let progress = &mut self.progress;
-        progress.stamped_ms = time_ms.max(progress.stamped_ms).max(progress.applied_ms);
+        progress.stamped_ms = time_ms;
         self.clocks.record_log_timestamp(progress.stamped_ms, self.now.at);
         let commands = pack.commands.iter().cloned().map(Blob).collect();
         let batch = Batch { time_ms: progress.stamped_ms, commands };
         // raft-rs refuses proposals while too much data is uncommitted. The commands then stay
         // queued, and once the queue fills, new commands fail with `Full`.
-        if let Err(error) = self.node.propose(Vec::new(), batch.encode()) {
+        if let Err(error) = self.node.propose(context, batch.encode()) {
             tracing::debug!(%error, "raft dropped a proposal");
             self.proposals.unpack(pack);
             return false;

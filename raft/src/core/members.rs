@@ -122,16 +122,16 @@ impl Membership {
     }
 
     /// Returns the applied membership, plus the addresses of members that appear only in a newer
-    /// membership reported by a peer. The configured addresses in `peers` override the recorded
+    /// membership reported by a peer. The addresses in `options` override the recorded
     /// addresses.
-    fn with_known_peers(&self, peers: &BTreeMap<ReplicaId, SocketAddr>) -> Members {
+    fn with_known_peers(&self, options: &crate::Options) -> Members {
         let mut known = self.current.clone();
         if self.reported.at > known.at {
             for (id, address) in &self.reported.addresses {
                 known.addresses.entry(*id).or_insert(*address);
             }
         }
-        known.with_addresses(peers)
+        known.with_addresses(&options.moved).with_addresses(&options.peers)
     }
 }
 
@@ -177,6 +177,9 @@ impl<M: StateMachine> Core<M> {
 
     /// Installs a membership: connects to new members and disconnects from removed members.
     fn install_members(&mut self, members: Members) {
+        // The number of a removed learner can return with another address.
+        let former = &self.members.current;
+        self.options.moved.retain(|id, _| members.contains(*id) || !former.contains(*id));
         self.members.is_confirming = false;
         self.members.current = members;
         self.link_members();
@@ -184,7 +187,7 @@ impl<M: StateMachine> Core<M> {
     }
 
     fn link_members(&self) {
-        let (own, known) = (self.options.id, self.members.with_known_peers(&self.options.peers));
+        let (own, known) = (self.options.id, self.members.with_known_peers(&self.options));
         self.outbox.set_peers(known.addresses.iter().filter(|(id, _)| **id != own));
     }
 
@@ -266,15 +269,22 @@ impl<M: StateMachine> Core<M> {
     pub(super) fn publish_members(&mut self) {
         let Membership { current, published, .. } = &self.members;
         if published.borrow().at != current.at && self.members.is_confirmed() {
-            published.send_replace(self.members.with_known_peers(&self.options.peers));
+            published.send_replace(self.members.with_known_peers(&self.options));
         }
     }
 
-    /// Handles an incoming connection from a peer. If this replica is waiting to join the group, it
-    /// opens its own connection to that peer.
-    pub(super) fn on_peer_connected(&self, peer: ReplicaId, address: std::net::SocketAddr) {
+    /// Dials a peer that has connected at the address that it has announced.
+    pub(super) fn on_peer_connected(&mut self, peer: ReplicaId, address: SocketAddr) {
+        self.options.moved.insert(peer, address);
         if self.members.current.is_empty() {
             self.outbox.link(peer, address);
+        } else if !self.options.peers.contains_key(&peer) {
+            self.link_members();
+            self.members.published.send_if_modified(|it| {
+                it.addresses
+                    .get_mut(&peer)
+                    .is_some_and(|it| std::mem::replace(it, address) != address)
+            });
         }
     }
 
@@ -424,7 +434,11 @@ impl<M: StateMachine> Core<M> {
             | MembershipChange::Replace { .. }
             | MembershipChange::Transfer { .. } => self.outbox.is_connected(id),
         };
-        match self.members.current.decide_change(change, own, is_available) {
+        match self.members.current.clone().with_addresses(&self.options.moved).decide_change(
+            change,
+            own,
+            is_available,
+        ) {
             Ok(ChangeDecision::Nothing) => {}
             Ok(ChangeDecision::Change(next)) => self.propose_members(&next),
             Ok(ChangeDecision::Transfer(to)) => self.node.transfer_leader(to),

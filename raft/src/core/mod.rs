@@ -285,6 +285,11 @@ impl<M: StateMachine> Core<M> {
                 Err(RecvTimeoutError::Disconnected) => return Err(StopReason::Asked.into()),
             };
             let now = clock::moment();
+            if let Some(wall_ms) =
+                self.clocks.majority_time(self.options.id, now, &self.members.current().voters)
+            {
+                clock::set_majority_time(Moment { wall_ms, ..now });
+            }
             self.turn(now, first.into_iter().chain(inbox.try_iter()))?;
             self.metrics.loop_seconds.observe(now.at.elapsed().as_secs_f64());
         }

@@ -203,14 +203,13 @@ impl<M: StateMachine> Core<M> {
             return Ok(Vec::new());
         }
         let batch = Batch::decode(&entry.data).map_err(|error| unreadable(error.to_string()))?;
-        // Keep the state machine's time monotonic. A new leader may have timestamped this entry
-        // before it applied an earlier entry that has a later timestamp.
-        let time_ms = batch.time_ms.max(self.progress.applied_ms);
-        self.progress.applied_ms = time_ms;
-        self.clocks.record_log_timestamp(time_ms, self.now.at);
-        let machine = &mut self.machine;
-        let apply = |command: &crate::batch::Blob| machine.apply(entry.index, time_ms, &command.0);
-        Ok(batch.commands.iter().map(apply).collect())
+        let before_ms = self.progress.applied_ms;
+        let answers = batch.apply(entry, &mut self.progress.applied_ms, &mut self.machine);
+        if self.progress.applied_ms < before_ms {
+            self.progress.stamped_ms = self.progress.applied_ms;
+        }
+        self.clocks.record_log_timestamp(self.progress.applied_ms, self.now.at);
+        Ok(answers)
     }
 
     fn confirm_reads(&mut self, states: Vec<ReadState>) {

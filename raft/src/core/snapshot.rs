@@ -216,7 +216,7 @@ impl<M: StateMachine> Core<M> {
         self.node.on_persist_ready(number);
         self.node.advance_apply_to(position.index);
         self.progress.applied = position.index;
-        self.progress.applied_ms = self.progress.applied_ms.max(header.time_ms);
+        (self.progress.applied_ms, self.progress.stamped_ms) = (header.time_ms, header.time_ms);
         self.clocks.record_log_timestamp(self.progress.applied_ms, self.now.at);
         self.progress.since_snapshot = SinceSnapshot::default();
         self.progress.snapshot_bytes = bytes.len() as u64;

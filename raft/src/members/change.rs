@@ -223,7 +223,7 @@ impl Members {
     }
 
     /// Returns a replica ID greater than that of every current or former member.
-    fn free_id(&self) -> ReplicaId {
+    pub fn free_id(&self) -> ReplicaId {
         self.known().max().map_or(1, |highest| highest.saturating_add(1))
     }
 }

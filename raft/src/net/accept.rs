@@ -106,7 +106,14 @@ async fn open(
     }
     let status = context.members.borrow().caller_status(from);
     match status {
-        CallerStatus::Member if from != context.id => {}
+        CallerStatus::Member if from != context.id => {
+            if let Some(address) = address {
+                context
+                    .inbox
+                    .push(CoreInput::Met { peer: from, address })
+                    .map_err(|_| PeerError::Stopping)?;
+            }
+        }
         // This replica is waiting to join a group, so any peer with a certificate from the cell's
         // CA may add it. Record the peer's listen address, so that responses can be sent there.
         CallerStatus::Inviter => {

@@ -2,22 +2,16 @@
 //! never for replicated state.
 
 use berth_model::Timestamp;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 #[expect(clippy::disallowed_methods, reason = "measures local latencies, not replicated state")]
 pub(super) fn now() -> Instant {
     Instant::now()
 }
 
-/// Returns the local wall-clock time, for command deadlines. The leader's timestamp is
-/// authoritative.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "converts a client's timeout to an absolute deadline"
-)]
-pub(super) fn wall() -> Timestamp {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    Timestamp(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
+/// Returns the cell's time: the local wall clock, unless most schedulers disagree with it.
+pub fn wall() -> Timestamp {
+    Timestamp(berth_raft::group_time_ms())
 }
 
 /// A monotonic millisecond counter that starts at creation. It supplies the time to pure code,

@@ -206,6 +206,16 @@ impl StateMachine for SchedulerMachine {
         codec::encode(&answer)
     }
 
+    fn can_rewind(&self) -> bool {
+        self.state.feature_level() >= berth_model::FeatureLevel::SAFEGUARDS
+    }
+
+    fn rewind(&mut self, index: u64, time_ms: u64) {
+        let seconds = self.state.time().0.saturating_sub(time_ms) / 1000;
+        tracing::warn!(index, seconds, "the cell's time follows a clock that was set back");
+        self.state.rewind(index, Timestamp(time_ms));
+    }
+
     fn applied(&mut self, index: u64) {
         self.index = index;
         self.publish_if_due();

@@ -18,7 +18,7 @@
 
 mod backups;
 mod bootstrap;
-mod clock;
+pub(crate) mod clock;
 mod datastores;
 mod disk_space;
 mod dispatcher;

@@ -77,10 +77,12 @@ impl MoverLoop {
     pub async fn run(mut self) {
         let _guard = AbortOnPanic;
         let mut term: Option<MoverTerm> = None;
+        let mut time = Timestamp(0);
         loop {
             let leadership = *self.published.reign.borrow_and_update();
             let fleet = Arc::clone(&self.published.fleet.borrow());
-            if term.take_if(|term| term.leadership != leadership).is_some() {
+            let is_rewound = std::mem::replace(&mut time, fleet.time()) > fleet.time();
+            if term.take_if(|term| is_rewound || term.leadership != leadership).is_some() {
                 self.usage_sender.send_replace(Usage::default());
                 self.metrics.show(0, 0);
             }

@@ -13,6 +13,11 @@ impl Scheduler {
         self.raft().group(GROUP_TIMEOUT).await
     }
 
+    /// Watches this replica's own view of the members.
+    pub fn members(&self) -> tokio::sync::watch::Receiver<berth_raft::Members> {
+        self.raft().members()
+    }
+
     /// Starts a Raft membership change, which continues in the background. Without `wait`, returns
     /// the replicas as of the start of the change. With `wait`, waits up to that long for the
     /// change to finish, and returns the replicas at that time.

@@ -14,8 +14,11 @@ use berth_metrics::scheduler::SchedulerMetrics;
 use berth_model::command::Principal;
 use berth_model::protection::ProtectionCommand;
 use berth_model::secret::Content;
-use berth_model::self_check::{CLOCK_TOLERANCE_MS, SchedulerProblem, SchedulerReport, is_expiring};
+use berth_model::self_check::{
+    AUTHORITY_WARNING_MS, CLOCK_TOLERANCE_MS, SchedulerProblem, SchedulerReport, is_expiring,
+};
 use berth_model::{Bytes, CommandBody, Datastore, DatastoreId, HostId};
+use berth_wire::pki::Authority;
 use berth_wire::tls::Tls;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -39,6 +42,8 @@ pub(super) struct SelfCheck {
     pub raft: RaftMetrics,
     pub disk: DiskMetrics,
     pub backups: Option<BackupMetrics>,
+    pub has_local_backups: bool,
+    pub authority: Option<std::path::PathBuf>,
     /// One sample for each minute, oldest first.
     pub history: watch::Sender<VecDeque<Sample>>,
 }
@@ -110,6 +115,15 @@ impl SelfCheck {
         let is_behind = fleet.time().0 > now.0 + CLOCK_TOLERANCE_MS;
         let checks = [
             (self.disk.low.get() > 0, SchedulerProblem::DiskLow),
+            (self.has_local_backups, SchedulerProblem::BackupsLocal),
+            (
+                self.authority.as_ref().is_some_and(|it| !Authority::exists(it)),
+                SchedulerProblem::NoAuthorityKey,
+            ),
+            (
+                self.tls.authority_expires_at_ms() < now.0 + AUTHORITY_WARNING_MS,
+                SchedulerProblem::AuthorityExpiring,
+            ),
             (self.backups.as_ref().is_some_and(is_stale), SchedulerProblem::BackupStale),
             (is_expiring(self.tls.expires_at_ms(), now), SchedulerProblem::CertificateExpiring),
             (self.raft.clock_ahead_seconds.get() != 0 || is_behind, SchedulerProblem::ClockWrong),

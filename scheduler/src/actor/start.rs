@@ -222,6 +222,8 @@ pub async fn start(
         raft: raft_metrics,
         disk: disk_metrics,
         backups,
+        has_local_backups: options.has_local_backups,
+        authority: options.authority,
         history: Default::default(),
     });
     let checking =

@@ -149,6 +149,10 @@ impl StateMachine for OfflineMachine {
         Vec::new()
     }
 
+    fn rewind(&mut self, index: u64, time_ms: u64) {
+        self.fleet.rewind(index, Timestamp(time_ms));
+    }
+
     fn applied(&mut self, _: u64) {}
 
     fn role_changed(&mut self, _: &Status) {}

@@ -104,7 +104,14 @@ pub fn is_due(
 /// [`backup_files`] returns them.
 pub fn expired(options: &BackupOptions, backups: &[BackupFile], now: Timestamp) -> Vec<String> {
     let keep_ms = u64::try_from(options.keep_for.as_millis()).unwrap_or(u64::MAX);
-    let old = backups.len().saturating_sub(options.keep.max(1));
+    // A clock that was ahead has written the later ones.
+    let past = backups.partition_point(|it| it.taken <= now);
+    let old = past.saturating_sub(options.keep.max(1));
+    // After a jump of the clock, the backups age only as fast as new ones are written.
+    let span_ms = options.every.as_millis() * options.keep.max(1) as u128;
+    let latest =
+        backups.get(old).and_then(|it| u64::try_from(u128::from(it.taken.0) + span_ms).ok());
+    let now = now.min(latest.map_or(now, Timestamp));
     let is_old = |one: &&BackupFile| now.0.saturating_sub(one.taken.0) > keep_ms;
     backups[..old].iter().filter(is_old).map(|one| one.name.clone()).collect()
 }
@@ -248,5 +255,20 @@ mod tests {
         };
         assert_eq!(expired(&options, &[9, 5, 3, 1].map(aged), now), ["9", "5"]);
         assert_eq!(expired(&options, &[90, 50].map(aged), now), Vec::<String>::new());
+    }
+
+    #[test]
+    fn clock_that_jumps_ahead_expires_no_young_backup() {
+        let hour = Duration::from_secs(3600);
+        let options =
+            BackupOptions { directory: PathBuf::new(), every: hour, keep: 2, keep_for: 9 * hour };
+        let file = |hours: u64| BackupFile {
+            taken: Timestamp(hours * 60 * MINUTE),
+            name: hours.to_string(),
+        };
+        let all = [1, 17, 18, 19, 20, 9000].map(file);
+        for now in [9000, 21] {
+            assert_eq!(expired(&options, &all, file(now).taken), ["1"]);
+        }
     }
 }

@@ -36,6 +36,26 @@ pub fn holding<'a>(mounts: &'a [Mount], path: &Path) -> Option<&'a Mount> {
     ancestors.max_by_key(|mount| mount.point.as_os_str().len())
 }
 
+/// Returns the point of the mount that contains `path` now.
+pub fn point_of(path: &Path) -> Option<PathBuf> {
+    Some(holding(&here().ok()?, &path.canonicalize().ok()?)?.point.clone())
+}
+
+/// Returns the mount point from /etc/fstab that should contain `path`, if it is not mounted.
+pub fn missing_for(path: &Path) -> Option<PathBuf> {
+    missing_in(
+        &std::fs::read_to_string("/etc/fstab").ok()?,
+        &path.canonicalize().ok()?,
+        &point_of(path)?,
+    )
+}
+
+fn missing_in(fstab: &str, path: &Path, current: &Path) -> Option<PathBuf> {
+    let entries = fstab.lines().filter(|line| !line.trim_start().starts_with('#'));
+    let mut points = entries.filter_map(|line| line.split_whitespace().nth(1)).map(unescaped);
+    points.find(|point| path.starts_with(point) && !current.starts_with(point))
+}
+
 pub fn parse(mountinfo: &str) -> Vec<Mount> {
     let mount = |line: &str| {
         let (mount, file_system) = line.split_once(" - ")?;
@@ -82,5 +102,16 @@ mod tests {
         let mount_of = |path: &str| holding(&mounts, Path::new(path)).unwrap();
         assert_eq!([&mount_of("/mnt/a b/c").kind, &mount_of("/mnt/a bc").kind], ["nfs4", "ext4"]);
         assert!(mount_of("/mnt/a b").has("hard") && mount_of("/mnt/a b").has("noatime"));
+    }
+
+    #[test]
+    fn directory_below_an_unmounted_entry_of_fstab_is_missing() {
+        let fstab = "a / ext4\n#b /mnt nfs\nb /mnt/n\\040s nfs\nc none swap\n";
+        let missing = |path, current| missing_in(fstab, Path::new(path), Path::new(current));
+        assert_eq!(missing("/mnt/n s/berth", "/"), Some("/mnt/n s".into()));
+        assert_eq!(
+            [missing("/mnt/n s/berth", "/mnt/n s"), missing("/mnt/other", "/")],
+            [None, None]
+        );
     }
 }

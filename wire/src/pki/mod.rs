@@ -11,10 +11,11 @@ mod renewal;
 pub mod rotation;
 pub(crate) mod serial;
 
-pub use renewal::request_for;
+pub use renewal::{names_in, request_for};
 
 use std::io;
 use std::net::IpAddr;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -26,7 +27,7 @@ use rcgen::{
 use rustls_pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use crate::identity::{Identity, is_word};
+use crate::identity::{HOLDER_SCHEME, Identity, is_word};
 use crate::tls::TlsFiles;
 
 const CERTIFICATE_FILE: &str = "ca.pem";
@@ -99,6 +100,9 @@ pub struct Authority {
     certificate_path: PathBuf,
     issuer: Issuer<'static, KeyPair>,
     issued_days: u32,
+    /// The present and the time of issue, in place of this machine's clock.
+    times: Option<[Duration; 2]>,
+    holder: Option<String>,
 }
 
 impl std::fmt::Debug for Authority {
@@ -144,13 +148,63 @@ impl Authority {
             files::read_if_exists(&dir.join(CROSS_FILE))?.filter(|pem| matches_key(pem, &key));
         let issuer = Issuer::from_ca_cert_pem(&own_pem, key)?;
         let issued_days = ISSUED_DAYS;
-        Ok(Self { cell, trusted_pem, own_pem, cross_pem, certificate_path, issuer, issued_days })
+        Ok(Self {
+            cell,
+            trusted_pem,
+            own_pem,
+            cross_pem,
+            certificate_path,
+            issuer,
+            issued_days,
+            times: None,
+            holder: None,
+        })
     }
 
     /// Sets the validity of issued certificates to `days`, capped at [`ISSUED_DAYS`].
     #[must_use]
     pub fn issuing_for(self, days: u32) -> Self {
         Self { issued_days: days.min(ISSUED_DAYS), ..self }
+    }
+
+    /// Makes certificates valid around `now_ms`, with `issued_ms` as the time that revocations are compared with.
+    #[must_use]
+    pub fn as_of(self, now_ms: u64, issued_ms: u64) -> Self {
+        Self { times: Some([now_ms, issued_ms].map(Duration::from_millis)), ..self }
+    }
+
+    /// Names the holder of new certificates.
+    #[must_use]
+    pub fn for_holder(self, holder: Option<&str>) -> Self {
+        Self { holder: holder.map(str::to_owned), ..self }
+    }
+
+    /// Whether `dir` has the key of a CA.
+    pub fn exists(dir: &Path) -> bool {
+        dir.join(KEY_FILE).exists()
+    }
+
+    /// Returns the private key as PEM.
+    pub fn export(&self) -> String {
+        self.issuer.key().serialize_pem()
+    }
+
+    /// Stores an exported key in `dir`, if it belongs to one of the trusted CAs. Replaces no key.
+    pub fn import(dir: &Path, trusted_pem: &str, key_pem: &str) -> Result<(), PkiError> {
+        let key = KeyPair::from_pem(key_pem)?;
+        if Self::exists(dir) {
+            return Err(PkiError::AlreadyThere(dir.join(KEY_FILE)));
+        }
+        if !certificates(trusted_pem).iter().any(|pem| matches_key(pem, &key)) {
+            return Err(PkiError::KeyMismatch(dir.join(CERTIFICATE_FILE)));
+        }
+        files::create_folder(dir)?;
+        files::replace(&dir.join(CERTIFICATE_FILE), trusted_pem.as_bytes(), files::PUBLIC)?;
+        files::replace(&dir.join(KEY_FILE), key_pem.as_bytes(), files::PRIVATE)
+    }
+
+    fn times(&self) -> [Duration; 2] {
+        self.times.unwrap_or_else(|| [since_epoch(); 2])
     }
 
     pub fn cell(&self) -> &str {
@@ -188,25 +242,33 @@ impl Authority {
         names: &[&str],
         key: &impl PublicKeyData,
     ) -> Result<String, PkiError> {
-        self.certify_as_of(identity, names, key, since_epoch(), self.issued_days)
+        let [now, issued] = self.times();
+        self.certify_as_of(
+            (identity, self.holder.as_deref()),
+            names,
+            key,
+            issued,
+            validity(now, self.issued_days),
+        )
     }
 
     /// Issues a certificate that records `issued` as its issue time. A revocation applies to the
     /// certificate if its cutoff is at or after that time.
     fn certify_as_of(
         &self,
-        identity: &Identity,
+        (identity, holder): (&Identity, Option<&str>),
         names: &[&str],
         key: &impl PublicKeyData,
         issued: Duration,
-        days: u32,
+        valid: Range<Duration>,
     ) -> Result<String, PkiError> {
         if identity.cell != self.cell {
             let ours = self.cell.clone();
             return Err(PkiError::WrongCell { identity: identity.clone(), ours });
         }
-        if !is_word(&identity.id) {
-            return Err(PkiError::BadName(identity.id.clone()));
+        if let Some(name) = holder.into_iter().chain([identity.id.as_str()]).find(|it| !is_word(it))
+        {
+            return Err(PkiError::BadName(name.to_owned()));
         }
         let mut params = CertificateParams::default();
         let mut name = DistinguishedName::new();
@@ -215,6 +277,11 @@ impl Authority {
         name.push(DnType::CommonName, identity.id.as_str());
         params.distinguished_name = name;
         params.subject_alt_names.push(SanType::URI(identity.to_string().try_into()?));
+        if let Some(holder) = holder {
+            params
+                .subject_alt_names
+                .push(SanType::URI(format!("{HOLDER_SCHEME}{holder}").try_into()?));
+        }
         for name in names {
             params.subject_alt_names.push(alternative_name(name)?);
         }
@@ -223,7 +290,7 @@ impl Authority {
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         params.use_authority_key_identifier_extension = true;
         params.serial_number = Some(serial::fresh(issued)?);
-        set_validity(&mut params, days);
+        set_validity(&mut params, valid);
         let mut chain = params.signed_by(key, &self.issuer)?.pem();
         chain.extend(self.cross_pem.as_deref());
         Ok(chain)
@@ -295,7 +362,7 @@ fn authority_params(cell: &str, path_length: u8) -> CertificateParams {
     params.distinguished_name = name;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(path_length));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    set_validity(&mut params, AUTHORITY_DAYS);
+    set_validity(&mut params, validity(since_epoch(), AUTHORITY_DAYS));
     params
 }
 
@@ -340,12 +407,14 @@ pub(crate) fn cell_of_authority(certificate: &CertificateDer<'_>) -> Option<Stri
     is_word(&cell).then_some(cell)
 }
 
-fn set_validity(params: &mut CertificateParams, days: u32) {
+/// Starts one day in the past, because a peer's clock may be behind.
+fn validity(now: Duration, days: u32) -> Range<Duration> {
+    now.saturating_sub(DAY)..now + DAY * days
+}
+
+fn set_validity(params: &mut CertificateParams, valid: Range<Duration>) {
     let epoch = date_time_ymd(1970, 1, 1);
-    let now = since_epoch();
-    // Start the certificate's validity one day in the past, because a peer's clock may be behind.
-    params.not_before = epoch + now.saturating_sub(DAY);
-    params.not_after = epoch + now + DAY * days;
+    (params.not_before, params.not_after) = (epoch + valid.start, epoch + valid.end);
 }
 
 #[expect(clippy::disallowed_methods, reason = "certificate validity is in wall-clock time")]

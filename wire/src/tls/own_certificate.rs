@@ -1,7 +1,7 @@
 //! The certificate that a process presents. A renewed certificate replaces it at run time: open
 //! connections continue, and new handshakes use the new certificate.
 
-use super::{Material, Tls, TlsError, TlsFiles};
+use super::{Tls, TlsError, TlsFiles};
 use crate::pki::files;
 use rustls::SignatureScheme;
 use rustls::client::ResolvesClientCert;
@@ -34,17 +34,22 @@ impl Tls {
         self.inner.material.own_certificate.get().0.cert[0].clone()
     }
 
-    /// Stores and starts using a new certificate for the same key. If the certificate is invalid,
-    /// nothing changes.
-    pub fn replace_certificate(&self, own: &TlsFiles, pem: &str) -> Result<(), TlsError> {
+    pub(crate) fn try_certificate(own: &TlsFiles, pem: &str) -> Result<Tls, TlsError> {
         let mut trial = own.clone();
         trial.certificate.as_mut_os_string().push(".trial");
         files::replace(&trial.certificate, pem.as_bytes(), files::PUBLIC)?;
-        let loaded = Material::load(&trial);
+        let loaded = Tls::load(&trial);
         files::remove(&trial.certificate)?;
-        let loaded = loaded?;
+        loaded
+    }
+
+    /// Stores and starts using a new certificate for the same key. If the certificate is invalid,
+    /// nothing changes.
+    pub fn replace_certificate(&self, own: &TlsFiles, pem: &str) -> Result<(), TlsError> {
+        let trial = Self::try_certificate(own, pem)?;
+        let loaded = &trial.inner.material;
         if loaded.identity != self.inner.identity {
-            return Err(TlsError::OtherIdentity(loaded.identity));
+            return Err(TlsError::OtherIdentity(loaded.identity.clone()));
         }
         files::replace(&own.certificate, pem.as_bytes(), files::PUBLIC)?;
         let current = &self.inner.material.own_certificate.0;

@@ -74,7 +74,10 @@ async fn layers_size(engine: &Engine) -> Result<u64, DockerError> {
 
 async fn remove_if_unused(engine: &Engine, id: &str) -> Result<bool, DockerError> {
     let image = engine.json(Method::GET, &format!("/images/{id}/json")).await?;
-    if !is_unused(&image, clock::now()) {
+    // The builder's own clock has dated the image.
+    let info = engine.json(Method::GET, "/info").await?;
+    let ns = time::parse_ns("time", info["SystemTime"].as_str().unwrap_or_default()).ok().flatten();
+    if !is_unused(&image, ns.map_or_else(clock::now, |ns| Timestamp(ns / 1_000_000))) {
         return Ok(false);
     }
     engine.json(Method::DELETE, &format!("/images/{id}?force=1")).await?;

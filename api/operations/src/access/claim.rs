@@ -67,9 +67,12 @@ impl Claim {
     }
 }
 
-fn certificate(peer: &Peer) -> Certificate {
+pub fn certificate(peer: &Peer) -> Certificate {
     let holder = CertificateSubject::new(peer.identity.role.as_str(), peer.identity.id.as_str());
-    Certificate { holder, issued_at: Timestamp(peer.issued_at_ms) }
+    Certificate {
+        holder: holder.held_by(peer.holder.as_deref()),
+        issued_at: Timestamp(peer.issued_at_ms),
+    }
 }
 
 fn bearer(authorization: &str) -> Option<&str> {
@@ -160,7 +163,7 @@ mod tests {
 
     fn certified(role: Role) -> Connection {
         let identity = Identity::new("cell-1", role, "alice");
-        Connection::Certified(Peer { identity, issued_at_ms: 7 })
+        Connection::Certified(Peer { identity, issued_at_ms: 7, expires_at_ms: 8, holder: None })
     }
 
     #[test]

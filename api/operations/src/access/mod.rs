@@ -18,9 +18,11 @@
 
 mod claim;
 mod limits;
+mod register;
 
-pub use claim::{Claim, Connection, may_serve_page};
+pub use claim::{Claim, Connection, certificate, may_serve_page};
 pub use limits::{Slot, TenantLimits};
+pub use register::{note_use, recording};
 
 use crate::clock;
 use berth_model::command::Principal;
@@ -213,7 +215,7 @@ fn resolve_claim(claim: &Claim, fleet: &Fleet) -> Result<Caller, Denied> {
         Claim::Admin(credential) => Ok(Caller::admin(Principal::Certificate(credential.clone()))),
         Claim::Tenant(credential) => {
             let endpoint =
-                fleet.endpoint_named(&credential.holder.id).ok_or(Denied::UnknownEndpoint)?;
+                fleet.endpoint_named(credential.holder.name()).ok_or(Denied::UnknownEndpoint)?;
             let principal = Principal::Certificate(credential.clone());
             Ok(Caller { principal, access: Access::Operator, endpoint: Some(endpoint.id) })
         }

@@ -1,7 +1,7 @@
 //! A file of lines that rotates by size: `NAME`, then `NAME.1`, `NAME.2` and so on, newest first.
 
 use super::AuditOptions;
-use berth_model::view::AuditEntry;
+use berth_model::view::NamedAuditEntry;
 use std::collections::VecDeque;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, BufRead, BufReader, Write};
@@ -72,8 +72,8 @@ impl RotatingFile {
 pub(super) fn newest(
     files: Vec<File>,
     limit: usize,
-    predicate: impl Fn(&AuditEntry) -> bool,
-) -> io::Result<VecDeque<AuditEntry>> {
+    predicate: impl Fn(&NamedAuditEntry) -> bool,
+) -> io::Result<VecDeque<NamedAuditEntry>> {
     let mut newer = VecDeque::new();
     for file in files {
         let (remaining, mut found) = (limit - newer.len(), VecDeque::new());

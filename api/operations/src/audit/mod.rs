@@ -11,7 +11,7 @@ mod record;
 
 pub use record::{AuditRecord, LateOutcome};
 
-use berth_model::view::AuditEntry;
+use berth_model::view::{AuditEntry, NamedAuditEntry};
 use files::RotatingFile;
 use std::io;
 use std::path::PathBuf;
@@ -46,8 +46,8 @@ impl AuditLog {
         self.replica
     }
 
-    fn append(&self, entry: &AuditEntry) {
-        let is_denial = entry.status.is_some_and(|status| (400..500).contains(&status));
+    fn append(&self, entry: &NamedAuditEntry) {
+        let is_denial = entry.entry.status.is_some_and(|status| (400..500).contains(&status));
         let mut line = serde_json::to_vec(entry).expect("an entry has only strings and numbers");
         line.push(b'\n');
         if let Err(error) =
@@ -65,6 +65,16 @@ impl AuditLog {
         limit: usize,
         predicate: impl Fn(&AuditEntry) -> bool,
     ) -> io::Result<(Vec<AuditEntry>, bool)> {
+        let (all, more) = self.newest_named(limit, |it| predicate(&it.entry))?;
+        Ok((all.into_iter().map(|it| it.entry).collect(), more))
+    }
+
+    /// Like [`Self::newest`], with the names of the users.
+    pub fn newest_named(
+        &self,
+        limit: usize,
+        predicate: impl Fn(&NamedAuditEntry) -> bool,
+    ) -> io::Result<(Vec<NamedAuditEntry>, bool)> {
         let mut all = Vec::new();
         for log in [&self.changes, &self.denials] {
             // Hold the lock only while opening the log's files. An open file stays readable even if
@@ -72,7 +82,7 @@ impl AuditLog {
             let files = lock(log).open_all()?;
             all.extend(files::newest(files, limit + 1, &predicate)?);
         }
-        all.sort_by_key(|entry| entry.at_ms);
+        all.sort_by_key(|it| it.entry.at_ms);
         let older = all.len().saturating_sub(limit);
         Ok((all.split_off(older), older > 0))
     }
@@ -86,9 +96,12 @@ fn lock(file: &Mutex<RotatingFile>) -> MutexGuard<'_, RotatingFile> {
 mod tests {
     use super::*;
 
-    fn entry(at_ms: u64, result: &str) -> AuditEntry {
+    fn entry(at_ms: u64, result: &str) -> NamedAuditEntry {
         let status = Some(if result == "ok" { 200 } else { 403 });
-        AuditEntry { at_ms, status, result: result.to_owned(), ..AuditEntry::default() }
+        NamedAuditEntry {
+            entry: AuditEntry { at_ms, status, result: result.to_owned(), ..AuditEntry::default() },
+            user: None,
+        }
     }
 
     fn times(log: &AuditLog, limit: usize, result: &str) -> (Vec<u64>, bool) {

@@ -5,7 +5,7 @@ use super::AuditLog;
 use crate::access::Caller;
 use crate::{SharedState, clock};
 use berth_model::command::Principal;
-use berth_model::view::{AuditEntry, SYSTEM_ENDPOINT};
+use berth_model::view::{AuditEntry, NamedAuditEntry, SYSTEM_ENDPOINT};
 use berth_model::{EndpointId, RequestId};
 use berth_scheduler_core::fleet::Fleet;
 use std::net::IpAddr;
@@ -25,6 +25,7 @@ pub struct LateOutcome(pub tokio::sync::watch::Receiver<Option<bool>>);
 pub struct AuditRecord {
     log: Option<Arc<AuditLog>>,
     entry: AuditEntry,
+    user: Option<String>,
     /// Whether the request is always written to the audit log. If false, it is written only if it
     /// is denied.
     is_audited: bool,
@@ -50,7 +51,13 @@ impl AuditRecord {
             result: "interrupted".to_owned(),
             ..AuditEntry::default()
         };
-        AuditRecord { log: shared.audit.clone(), entry, is_audited: false, is_tenant: false }
+        AuditRecord {
+            log: shared.audit.clone(),
+            entry,
+            user: None,
+            is_audited: false,
+            is_tenant: false,
+        }
     }
 
     pub fn audit(&mut self, is_audited: bool) {
@@ -59,6 +66,10 @@ impl AuditRecord {
 
     pub fn set_caller(&mut self, fleet: &Fleet, caller: &Caller) {
         self.entry.principal = caller.principal.to_string();
+        self.user = fleet.user_of(&caller.principal).map(str::to_owned);
+        if let Principal::Certificate(it) = &caller.principal {
+            self.entry.principal = format!("{}/{}", it.holder.role, it.holder.name());
+        }
         if let Principal::Token(id) = caller.principal {
             self.entry.token = fleet.token(id).map(|token| token.name.clone());
         }
@@ -122,7 +133,10 @@ impl Drop for AuditRecord {
     fn drop(&mut self) {
         if let Some(log) = self.log.as_ref().filter(|_| self.is_audited) {
             (self.entry.at_ms, self.entry.replica) = (clock::now().0, log.replica);
-            log.append(&self.entry);
+            log.append(&NamedAuditEntry {
+                entry: std::mem::take(&mut self.entry),
+                user: self.user.take(),
+            });
         }
     }
 }

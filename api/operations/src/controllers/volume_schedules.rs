@@ -63,8 +63,8 @@ async fn start_due(controllers: &Controllers, attempts: &mut LastAttempts) {
     };
     let (fleet, now) = (&reading.fleet, clock::now());
     controllers.metrics.volumes_overdue.set(i64::try_from(overdue(fleet, now)).unwrap_or(i64::MAX));
-    attempts.retain(|(id, name), _| {
-        let volume = fleet.volume(*id);
+    attempts.retain(|(id, name), at| {
+        let volume = fleet.volume(*id).filter(|_| *at <= now);
         volume.is_some_and(|volume| fleet.volume_schedule(volume.endpoint(), name).is_some())
     });
     for ((id, schedule), work) in due(fleet, attempts, now) {
@@ -98,7 +98,7 @@ fn due(
         return Vec::new();
     }
     for (volume, name, schedule) in scheduled(fleet) {
-        let attempt_at = next_attempt(volume, name, schedule, attempts);
+        let attempt_at = next_attempt(volume, name, schedule, attempts, now);
         let waits_longer = due.get(&volume.id).is_none_or(|(other, _, _)| attempt_at < *other);
         if attempt_at <= now
             && volume.work().is_none()
@@ -123,8 +123,9 @@ fn next_attempt(
     name: &str,
     schedule: &VolumeSchedule,
     attempts: &LastAttempts,
+    now: Timestamp,
 ) -> Timestamp {
-    let since = due_since(volume, name, schedule);
+    let since = due_since(volume, name, schedule, now);
     match attempts.get(&(volume.id, name.to_owned())) {
         Some(attempts) if since <= *attempts => {
             Timestamp(attempts.0.saturating_add(AFTER_FAILURE_MS))
@@ -136,7 +137,7 @@ fn next_attempt(
 /// Counts the volumes whose scheduled job is late by more than the schedule's interval.
 pub fn overdue(fleet: &Fleet, now: Timestamp) -> usize {
     let late = scheduled(fleet).filter(|(volume, name, schedule)| {
-        let late_ms = now.0.saturating_sub(due_since(volume, name, schedule).0);
+        let late_ms = now.0.saturating_sub(due_since(volume, name, schedule, now).0);
         late_ms > every_ms(schedule)
     });
     late.map(|(volume, _, _)| volume.id).collect::<BTreeSet<VolumeId>>().len()
@@ -156,15 +157,23 @@ fn scheduled(fleet: &Fleet) -> impl Iterator<Item = (&Volume, &str, &VolumeSched
 
 /// Returns the time at which the schedule's next job becomes due. The first job is due when the
 /// volume is created.
-fn due_since(volume: &Volume, name: &str, schedule: &VolumeSchedule) -> Timestamp {
+fn due_since(volume: &Volume, name: &str, schedule: &VolumeSchedule, now: Timestamp) -> Timestamp {
     let newest = match &schedule.store {
         Some(store) => volume.backups.get(&format!("{store}/{name}")).copied(),
         None => {
             let own = volume.snapshots.iter().filter(|one| series(&one.name) == Some(name));
-            own.map(|snapshot| snapshot.taken_at).max()
+            // A snapshot's name has the cell's time, and `taken_at` the time of a host.
+            let times = own.map(|it| time_in(&it.name).unwrap_or(it.taken_at));
+            times.filter(|at| at.0 <= now.0.saturating_add(MINUTE_MS)).max()
         }
     };
     newest.map_or(volume.meta.created_at, |at| Timestamp(at.0.saturating_add(every_ms(schedule))))
+}
+
+fn time_in(name: &str) -> Option<Timestamp> {
+    let time =
+        chrono::NaiveDateTime::parse_from_str(name.rsplit_once('-')?.1, "%Y%m%dT%H%M%SZ").ok()?;
+    time.and_utc().timestamp_millis().try_into().ok().map(Timestamp)
 }
 
 fn every_ms(schedule: &VolumeSchedule) -> u64 {
@@ -174,7 +183,7 @@ fn every_ms(schedule: &VolumeSchedule) -> u64 {
 fn failed_recently(volume: &Volume, now: Timestamp) -> bool {
     volume.job.as_ref().is_some_and(|job| {
         matches!(job.state, JobState::Failed { .. })
-            && now.0 < job.since.0.saturating_add(AFTER_FAILURE_MS)
+            && now.0.abs_diff(job.since.0) < AFTER_FAILURE_MS
     })
 }
 

@@ -11,10 +11,11 @@ use super::call::Call;
 use super::errors::{Problem, ProblemKind};
 use super::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
 use super::request::newest;
-use super::{Api, in_background, join, revocations};
+use super::{Api, in_background, revocations};
 use actix_web::HttpResponse;
 use berth_api_operations::access::{self, Caller, Claim, RequiredAccess};
 use berth_model::auth::certificate::{Certificate, CertificateSubject, Revocation};
+use berth_model::view::WithWarning;
 use berth_model::view::{
     CertificateView, MonitorCertificateRequest, MonitorRevocationRequest, MonitorRevocationView,
     TargetGroupView,
@@ -83,7 +84,7 @@ pub const OPERATIONS: &[Operation] = &[
         answers: &[ResponseSpec {
             status: 200,
             summary: "The revocation.",
-            content: &[Content::Json(schema_of::<MonitorRevocationView>)],
+            content: &[Content::Json(schema_of::<WithWarning<MonitorRevocationView>>)],
             etag: false,
         }],
         problems: &[ProblemKind::NotFound, ProblemKind::Conflict, ProblemKind::InUse],
@@ -134,12 +135,16 @@ async fn issue(call: Call) -> Result<HttpResponse, Problem> {
     if !call.caller.is_still_valid(&super::request::reading(&call).await?.fleet) {
         return Err(access::Denied::Revoked.into());
     }
-    join::sign(&call, identity, None, signing_request).await
+    crate::signing::sign(&call, identity, None, signing_request).await
 }
 
 async fn revoke(call: Call) -> Result<HttpResponse, Problem> {
     let MonitorRevocationRequest { id, issued_until_ms } = call.body()?;
     let holder = CertificateSubject::new(Role::Monitor.as_str(), id);
     let stored = revocations::submit(&call, &holder, issued_until_ms).await?;
-    Ok(HttpResponse::Ok().json(revocation(&holder, &stored)))
+    Ok(HttpResponse::Ok().json(revocations::with_warning(
+        &call,
+        &holder,
+        revocation(&holder, &stored),
+    )))
 }

@@ -50,6 +50,7 @@ pub fn of_cell(fleet: &Fleet, schedulers: &Schedulers) -> (Vec<AttentionView>, u
         broken_vms(fleet, EndpointId::SYSTEM),
         progress::reservations(fleet, EndpointId::SYSTEM),
         violated_rules(fleet, EndpointId::SYSTEM),
+        credentials(fleet, None),
         fleet.endpoints().filter_map(|endpoint| quota(fleet, endpoint.id)).collect(),
     ])
 }
@@ -66,6 +67,7 @@ pub fn of_tenant(fleet: &Fleet, tenant: EndpointId) -> (Vec<AttentionView>, u64)
         broken_vms(fleet, tenant),
         progress::reservations(fleet, tenant),
         violated_rules(fleet, tenant),
+        credentials(fleet, Some(tenant)),
         quota(fleet, tenant).into_iter().collect(),
     ])
 }
@@ -145,6 +147,17 @@ fn cluster(fleet: &Fleet, cluster: &Cluster) -> Option<AttentionView> {
         return None;
     };
     Some(item(critical, "cluster", &cluster.name, text))
+}
+
+fn credentials(fleet: &Fleet, tenant: Option<EndpointId>) -> Vec<AttentionView> {
+    let report = |it: berth_model::view::CredentialView| {
+        let days = it.expires_at_ms.unwrap_or(0).saturating_sub(clock::now().0) / 86_400_000;
+        let holder = it.holder.map(|name| format!(" of {name}")).unwrap_or_default();
+        let summary =
+            format!("{} {}{holder} expires in {days} days; replace or revoke it", it.kind, it.name);
+        item(false, "cell", &show::cell_name(fleet), summary)
+    };
+    crate::users::expiring(fleet, tenant).into_iter().map(report).collect()
 }
 
 fn awaited_hosts(fleet: &Fleet) -> Vec<AttentionView> {

@@ -4,6 +4,7 @@ use super::texts::{self, Finding};
 use crate::machines::{self, Schedulers};
 use crate::show;
 use berth_metrics::fleet::Gauges;
+use berth_model::self_check::SchedulerProblem;
 use berth_model::view::RiskView;
 use berth_model::{Cluster, EndpointId, Record, Scope, Volume, VolumeState, service::Service};
 use berth_scheduler::Fleet;
@@ -217,13 +218,36 @@ impl Risks {
                 );
             }
         }
-        if !schedulers.reports.values().any(|it| it.takes_backups) {
-            let summary = "the cell's state is not backed up automatically";
+        let reports = || schedulers.reports.values();
+        let count = |problem| reports().filter(|it| it.problems.contains(&problem)).count();
+        let (backing_up, remedy) = (
+            reports().filter(|it| it.takes_backups).count(),
+            "set `backup.directory` in each scheduler.toml",
+        );
+        if backing_up == 0 {
             self.add(
                 "no-cell-backups",
                 &[],
+                "the cell's state is not backed up automatically",
+                remedy,
+            );
+        } else if backing_up == count(SchedulerProblem::BackupsLocal) {
+            self.add(
+                "local-cell-backups",
+                &[],
+                "the cell's backups are only on the schedulers' own disks",
+                remedy,
+            );
+        }
+        if count(SchedulerProblem::NoAuthorityKey) > 0
+            && fleet.signing().is_none_or(|it| it.shares_key)
+        {
+            let summary = "not every scheduler can sign certificates for joins, renewals and users";
+            self.add(
+                "ca-key",
+                &[],
                 summary,
-                "set `backup.directory` in each scheduler.toml",
+                "run `berth ca share`, or `berth ca share --off` for an offline CA",
             );
         }
         for id in fleet.extension(&Record::Cell).accepted_risks().into_iter().flatten() {

@@ -10,6 +10,7 @@
 //! The daemons read certificates and open sockets themselves.
 
 mod coercion;
+pub mod generated;
 pub mod keeper;
 pub mod listener;
 pub mod names;

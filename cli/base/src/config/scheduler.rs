@@ -33,7 +33,8 @@ pub struct SchedulerConfig {
     pub planning: PlanningSection,
     #[serde(default)]
     pub audit: AuditSection,
-    /// Periodic backups, which the replicas take turns to write. Disabled without this section.
+    /// Periodic backups, which the replicas take turns to write. Without this section, each replica
+    /// keeps the last 24 beside its data directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupSection>,
     /// Power fencing commands, keyed by host name. Each is a program and its arguments, and powers
@@ -197,7 +198,10 @@ impl PlanningSection {
 #[serde(deny_unknown_fields)]
 pub struct BackupSection {
     /// The backup directory. Preferably on another machine's disk, and shared by all replicas.
+    #[serde(default)]
     pub directory: PathBuf,
+    #[serde(default = "enabled")]
+    pub enabled: bool,
     /// The interval between backups, 1 to 43,200.
     #[serde(default = "every_minutes")]
     pub every_minutes: u64,
@@ -207,6 +211,10 @@ pub struct BackupSection {
     /// Backups younger than this many days are kept in addition to the newest `keep` backups.
     #[serde(default = "keep_days")]
     pub keep_days: u64,
+}
+
+const fn enabled() -> bool {
+    true
 }
 
 const fn every_minutes() -> u64 {
@@ -235,6 +243,9 @@ impl BackupSection {
     fn validate(&self) -> Result<(), String> {
         if !(1..=43_200).contains(&self.every_minutes) {
             return Err("backup.every_minutes must be from 1 to 43200".to_owned());
+        }
+        if self.enabled && self.directory.as_os_str().is_empty() {
+            return Err("backup.directory is missing".to_owned());
         }
         if self.keep == 0 {
             return Err("backup.keep must be at least 1".to_owned());
@@ -274,6 +285,9 @@ fn endpoint() -> String {
 pub struct JoinSection {
     /// The CA directory that `berth ca init` created, including the key.
     pub authority: PathBuf,
+    /// DNS names and addresses that the scheduler adds to its own certificate.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub names: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -369,6 +383,29 @@ impl SchedulerConfig {
     pub fn secret_keys_path(&self) -> PathBuf {
         let default = || self.tls.key.with_file_name(secret_keys::FILE_NAME);
         self.secret_keys.clone().unwrap_or_else(default)
+    }
+
+    /// Returns the directory in which this scheduler has the CA, if it has it.
+    pub fn authority_path(&self) -> PathBuf {
+        // Not `pki`, where an admin may keep a CA that the scheduler is not meant to use.
+        self.join
+            .as_ref()
+            .map_or_else(|| self.tls.key.with_file_name("shared-pki"), |it| it.authority.clone())
+    }
+
+    pub fn backup_options(&self) -> Option<BackupOptions> {
+        let mut directory = self.data.components().as_path().as_os_str().to_owned();
+        directory.push("-backups");
+        let default = BackupSection {
+            directory: directory.into(),
+            enabled: true,
+            every_minutes: every_minutes(),
+            keep: 24,
+            keep_days: 0,
+        };
+        Some(self.backup.as_ref().unwrap_or(&default))
+            .filter(|it| it.enabled)
+            .map(BackupSection::options)
     }
 
     pub fn key_file(&self) -> KeyFile {

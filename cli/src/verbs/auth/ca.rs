@@ -45,6 +45,9 @@ pub enum Verb {
         /// DNS name or IP address that clients such as curl and Prometheus connect to (repeatable).
         #[arg(long = "name", value_name = "NAME")]
         names: Vec<String>,
+        /// With --role endpoint: the person or program that gets the certificate.
+        #[arg(long, value_name = "NAME")]
+        holder: Option<String>,
         /// Validity in days, at most 825. Use a short validity for people.
         #[arg(long, default_value_t = ISSUED_DAYS, value_parser = parse_validity)]
         days: u32,
@@ -64,6 +67,7 @@ pub enum Verb {
         #[arg(long)]
         finish: bool,
     },
+    Share(super::sharing::Arguments),
     #[command(flatten)]
     Cell(revocation::Verb),
 }
@@ -109,9 +113,14 @@ pub async fn run(verb: Verb) -> Result<()> {
                 directory.display()
             ))
         }
-        Verb::Issue { directory, role, id, names, days, out } => {
+        Verb::Issue { directory, role, id, names, holder, days, out } => {
+            ensure!(
+                holder.is_none() || role == RoleName::Endpoint,
+                "--holder needs --role endpoint; the holder of a client certificate is its --id"
+            );
             require_authority(&directory)?;
-            let authority = Authority::load(&directory)?.issuing_for(days);
+            let authority =
+                Authority::load(&directory)?.issuing_for(days).for_holder(holder.as_deref());
             check_id(role, &id)?;
             let identity = Identity::new(authority.cell(), role.role(), id.as_str());
             let names: Vec<&str> = names.iter().map(String::as_str).collect();
@@ -128,6 +137,7 @@ pub async fn run(verb: Verb) -> Result<()> {
                 files.key.display()
             ))
         }
+        Verb::Share(arguments) => super::sharing::run(arguments).await,
         Verb::Cell(cell_verb) => revocation::run(cell_verb).await,
         Verb::Rotate { directory, finish: false } => {
             require_authority(&directory)?;
@@ -197,6 +207,7 @@ mod tests {
                 role,
                 id: id.to_owned(),
                 names: vec!["127.0.0.1".to_owned()],
+                holder: None,
                 days: 1,
                 out: None,
             })

@@ -3,4 +3,6 @@
 pub mod ca;
 pub mod revocation;
 pub mod secret;
+pub mod sharing;
 pub mod token;
+pub mod user;

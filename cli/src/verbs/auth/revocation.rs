@@ -5,8 +5,8 @@ use crate::verbs::auth::ca::RoleName;
 use crate::verbs::connection::Connection;
 use crate::verbs::output::{self, Format};
 use crate::verbs::rejection::with_host_reasons;
-use anyhow::{Context, Result, bail};
-use berth_cli_base::units;
+use anyhow::{Context, Result, bail, ensure};
+use berth_cli_base::{progress, units};
 use berth_client::view::{
     CertifiedRole, MonitorRevocationRequest, RevocationRequest, RevocationView,
 };
@@ -48,23 +48,35 @@ pub async fn run(verb: Verb) -> Result<()> {
             let issued_until_ms =
                 keep.map(|file| cutoff_before_certificate(&file, role, &id)).transpose()?;
             let client = connection.client()?;
+            let (user, known) = (id.clone(), client.credentials().await.unwrap_or_default().items);
             let (subject, revoked) = (
                 format!("{} {id}", role.role()),
                 match certified_role(role) {
                     Some(role) => client
-                        .revoke_certificates(&RevocationRequest { role, id, issued_until_ms })
+                        .revoke_checked(&RevocationRequest { role, id, issued_until_ms })
                         .await
-                        .map(|it| (it.issued_until_ms, json!(it))),
+                        .map(|it| (it.result.issued_until_ms, json!(it))),
                     None => client
-                        .revoke_monitor_certificates(&MonitorRevocationRequest {
-                            id,
-                            issued_until_ms,
-                        })
+                        .revoke_monitor_checked(&MonitorRevocationRequest { id, issued_until_ms })
                         .await
-                        .map(|it| (it.issued_until_ms, json!(it))),
+                        .map(|it| (it.result.issued_until_ms, json!(it))),
                 },
             );
             let (until, view) = with_host_reasons(revoked).context("nothing was revoked")?;
+            if let Some(warning) = view["warning"].as_str() {
+                // The cell forgets a deleted host, so only an unknown client is an error.
+                ensure!(role != RoleName::Client, "{warning}");
+                progress::line(&format!("warning: {warning}"));
+            }
+            if role == RoleName::Client
+                && known
+                    .iter()
+                    .any(|it| it.kind != "certificate" && it.holder.as_ref() == Some(&user))
+            {
+                progress::line(&format!(
+                    "warning: {user} still holds tokens; `berth user remove {user}` revokes them"
+                ));
+            }
             match connection.output {
                 Format::Table => output::line(&format!(
                     "revoked the certificates of {subject} issued up to {}",
@@ -96,7 +108,7 @@ pub async fn run(verb: Verb) -> Result<()> {
 /// Returns the time 1 ms before the certificate in `file` was issued. Revoking all certificates
 /// issued up to that time leaves this certificate valid.
 fn cutoff_before_certificate(file: &Path, role: RoleName, id: &str) -> Result<u64> {
-    let Peer { identity, issued_at_ms } = read_peer(file).context("nothing was revoked")?;
+    let Peer { identity, issued_at_ms, .. } = read_peer(file).context("nothing was revoked")?;
     let subject = Identity::new(identity.cell.as_str(), role.role(), id);
     if identity != subject {
         bail!("nothing was revoked: {} belongs to {identity}, not to {subject}", file.display());

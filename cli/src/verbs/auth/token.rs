@@ -7,6 +7,7 @@ use anyhow::{Context, Result, bail, ensure};
 use berth_cli_base::units::parse_positive_seconds;
 use berth_cli_base::{pages, units};
 use berth_client::view::{GrantView, TokenRequest, TokenView};
+use berth_model::auth::credentials::{CREATOR_LABEL, HOLDER_LABEL};
 use berth_model::{Access, HostId};
 
 /// Create, list and revoke API and join tokens.
@@ -42,6 +43,9 @@ pub struct Create {
     /// Role that the token grants in the API.
     #[arg(long, value_enum, required_unless_present = "join")]
     role: Option<Role>,
+    /// Person or program that gets the token. `berth user remove` revokes it [default: you].
+    #[arg(long, value_name = "NAME")]
+    holder: Option<String>,
     /// Limit the token to this endpoint [default: the whole cell].
     #[arg(long, conflicts_with = "join")]
     endpoint: Option<String>,
@@ -54,7 +58,7 @@ pub struct Create {
     /// With --join node: ID of an existing host that has lost its certificate.
     #[arg(long, requires = "join")]
     host: Option<HostId>,
-    /// With --join scheduler: number of the new replica.
+    /// With --join scheduler: number of the new replica [default: the next free one].
     #[arg(long, requires = "join", value_parser = clap::value_parser!(u64).range(1..))]
     replica: Option<u64>,
     /// Lifetime, such as 10m, 2h or 30d [default: 1h for a join token, otherwise until revoked].
@@ -128,9 +132,14 @@ impl Role {
 
 pub async fn run(verb: Verb) -> Result<()> {
     match verb {
-        Verb::Create(create) => {
-            let request = create.request()?;
-            let response = create.connection.client()?.create_token(&request).await;
+        Verb::Create(mut create) => {
+            let client = create.connection.client()?;
+            if create.join == Some(Process::Scheduler) && create.replica.is_none() {
+                create.replica =
+                    Some(client.signing().await.context("pass --replica")?.next_replica);
+            }
+            let response =
+                client.create_token_for(create.holder.as_deref(), &create.request()?).await;
             let created = with_host_reasons(response).context("the token was not created")?;
             if let Some(process) = create.join.filter(|_| create.host.is_none()) {
                 let role = if process == Process::Scheduler { " --scheduler" } else { "" };
@@ -150,7 +159,7 @@ pub async fn run(verb: Verb) -> Result<()> {
             tokens.sort_by(|a, b| a.name.cmp(&b.name));
             match connection.output {
                 Format::Table => {
-                    let header = ["name", "role", "scope", "expires", "id"];
+                    let header = ["name", "role", "scope", "expires", "id", "holder", "creator"];
                     output::table(&header, tokens.iter().map(row).collect())
                 }
                 format @ (Format::Json | Format::Yaml) => output::structured(format, &tokens),
@@ -173,7 +182,9 @@ fn row(token: &TokenView) -> Vec<String> {
     };
     let expires = token.expires_at_ms.map_or("never".to_owned(), units::time);
     let scope = token.meta.endpoint.clone();
-    vec![token.name.clone(), grant, scope, expires, token.id.clone()]
+    let [holder, creator] = [HOLDER_LABEL, CREATOR_LABEL]
+        .map(|it| token.meta.labels.get(it).cloned().unwrap_or_default());
+    vec![token.name.clone(), grant, scope, expires, token.id.clone(), holder, creator]
 }
 
 #[cfg(test)]

@@ -185,6 +185,8 @@ berth cluster failover east --none")]
 
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum DatastoreVerb {
+    Add(crate::setup::datastore::Arguments),
+
     /// Stop or resume new placements on a datastore.
     ///
     /// Existing disks and volumes stay in use.
@@ -320,6 +322,7 @@ pub async fn cluster(verb: ClusterVerb) -> Result<()> {
 pub async fn datastore(verb: DatastoreVerb) -> Result<()> {
     let (datastore, off, connection) = match verb {
         DatastoreVerb::Maintenance { datastore, off, connection } => (datastore, off, connection),
+        DatastoreVerb::Add(arguments) => return crate::setup::datastore::run(arguments).await,
         DatastoreVerb::Drain(arguments) => return drain::run(arguments).await,
         DatastoreVerb::Forget { datastore, connection } => {
             with_host_reasons(connection.client()?.forget_datastore(&datastore, &OPTIONS).await)

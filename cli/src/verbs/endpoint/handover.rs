@@ -10,13 +10,13 @@
 //! A Docker context cannot carry a token, so without a client certificate the token is stored in
 //! `config.json`.
 
-use crate::setup::context::{DockerContext, write_private};
+use crate::setup::context::{DockerContext, holder_name, write_private};
 use anyhow::{Context, Result, ensure};
 use berth_cli_base::progress;
-use berth_client::Client;
 use berth_client::view::{
     CertificateRequest, CertifiedRole, EndpointView, GrantView, TokenRequest,
 };
+use berth_client::{CertificateOptions, Client};
 use berth_model::Access;
 use berth_wire::pki;
 use serde_json::json;
@@ -30,14 +30,17 @@ pub struct Handover {
     #[arg(long, value_name = "DIRECTORY")]
     directory: Option<PathBuf>,
     /// Address at which the tenant reaches the Docker API, such as a load balancer's address
-    /// [default: the Docker API address of the scheduler that responds].
+    /// [default: the schedulers' common DNS name, or else the scheduler that responds].
     #[arg(long, value_name = "HOST:PORT")]
     docker_host: Option<String>,
+    /// Person or program that gets the credential [default: the name of its token].
+    #[arg(long, value_name = "NAME")]
+    holder: Option<String>,
 }
 
 impl Handover {
     pub fn is_default(&self) -> bool {
-        self.directory.is_none() && self.docker_host.is_none()
+        self.directory.is_none() && self.docker_host.is_none() && self.holder.is_none()
     }
 
     /// Creates an admin token named `ENDPOINT-suffix`, and writes the tenant's credential
@@ -49,14 +52,21 @@ impl Handover {
         suffix: &str,
     ) -> Result<()> {
         let directory = self.directory(endpoint)?;
-        let (context, has_certificate) = self.context(client, endpoint).await?;
+        let default = holder_name(&format!("{:.100}-{suffix}", endpoint.name));
+        // A cell that is being upgraded knows no holders.
+        let has_holders = client.credentials().await.is_ok();
+        let holder = self.holder.clone().or(has_holders.then_some(default));
+        let (context, has_certificate) = self.context(client, endpoint, holder.clone()).await?;
         let request = TokenRequest {
             name: format!("{:.200}-{suffix}", endpoint.name),
             grant: GrantView::Api { role: Access::Admin },
             endpoint: Some(endpoint.id.clone()),
             lifetime_seconds: None,
         };
-        let token = client.create_token(&request).await.context("cannot create a token")?;
+        let token = client
+            .create_token_for(holder.as_deref(), &request)
+            .await
+            .context("cannot create a token")?;
         let ca = client.authority().await.ok();
         if let Err(error) = write(&directory, &context, has_certificate, &token.secret, ca) {
             let failed =
@@ -108,8 +118,12 @@ impl Handover {
         &self,
         client: &Client,
         endpoint: &EndpointView,
+        holder: Option<String>,
     ) -> Result<(DockerContext, bool)> {
-        let (scheduler_address, has_tls) = docker_address(client).await?;
+        let (mut scheduler_address, has_tls) = docker_address(client).await?;
+        if let Some(name) = client.signing().await.ok().and_then(|it| it.dns_name) {
+            scheduler_address.replace_range(..scheduler_address.rfind(':').unwrap_or(0), &name);
+        }
         let host =
             self.docker_host.as_deref().unwrap_or(&scheduler_address).trim_start_matches("tcp://");
         let mut tls = Vec::new();
@@ -121,7 +135,14 @@ impl Handover {
                 id: endpoint.name.clone(),
                 signing_request,
             };
-            match certificate(client, &request).await {
+            let mut options = CertificateOptions::default();
+            options.holder = holder;
+            match client
+                .issue_certificate_with(&request, &options)
+                .await
+                .ok()
+                .map(|it| it.certificate)
+            {
                 Some(certificate) => tls.extend([("cert.pem", certificate), ("key.pem", key)]),
                 None => progress::line(
                     "no scheduler issued a certificate, so Docker will use the token",
@@ -160,17 +181,6 @@ fn reachable(listen: SocketAddr, api: &str) -> String {
         true => format!("{}:{}", host.map_or(authority, |(host, _)| host), listen.port()),
         false => listen.to_string(),
     }
-}
-
-/// Asks each scheduler in turn to issue a certificate. Issuing requires a scheduler that holds the
-/// CA key and a caller that is a cell admin.
-async fn certificate(client: &Client, request: &CertificateRequest) -> Option<String> {
-    for (_, server) in client.each() {
-        if let Ok(issued) = server.issue_certificate(request).await {
-            return Some(issued.certificate);
-        }
-    }
-    None
 }
 
 fn write(

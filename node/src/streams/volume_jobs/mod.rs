@@ -451,6 +451,9 @@ impl VolumeJobRunner<'_> {
         let snapshots = disk.snapshots().await.map_err(failed)?;
         let taken_at = snapshots.iter().find(|it| it.name == name).map(|it| it.taken_at.0);
         let since = self.volume.job.as_ref().map_or(0, |job| job.since.0);
+        // This host's clock has dated the snapshot.
+        let since = (since + berth_node_base::clock::now().0)
+            .saturating_sub(berth_node_base::clock::cell_time().0);
         // The volume's record can lack a snapshot, for example after a recovery of the cell.
         if taken_at.is_some_and(|at| at.saturating_add(CLOCK_SKEW_MS) < since) {
             return Err(

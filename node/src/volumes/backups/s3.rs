@@ -98,7 +98,17 @@ impl Bucket {
                 client = client.with_config(*key, value);
             }
         }
-        let http = ReqwestConnector::default().connect(&client)?;
+        // This fails only if a provider is installed already.
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        // A host without CA certificates can still reach a store over HTTP, or with its own settings for TLS.
+        let http = match ReqwestConnector::default().connect(&client) {
+            Ok(http) => http,
+            Err(_) => {
+                builder =
+                    builder.with_config(Key::Client(ClientConfigKey::NoSystemCertificates), "true");
+                ReqwestConnector::default().connect(&client.with_no_system_certificates(true))?
+            }
+        };
         Ok(Bucket { objects: builder.build()?, lacks_bulk_delete: AtomicBool::new(false), http })
     }
 

@@ -41,6 +41,7 @@ mod protection;
 mod query;
 mod reservations;
 mod restore;
+mod rewind;
 pub mod rules;
 mod secrets;
 mod service;
@@ -242,8 +243,11 @@ impl Fleet {
         self.time = self.time.max(time);
         self.keys.expire(self.time);
         self.departed.expire(self.time);
-        self.tokens.expire(self.time);
-        self.revoked.expire(self.time);
+        // From this level on, they outlast a clock that jumps ahead, and only a lack of room deletes them.
+        if !self.has_safeguards() {
+            self.tokens.expire(self.time);
+            self.revoked.expire(self.time);
+        }
         self.expire_reservations();
         self.restart_due();
         self.end_drains();
@@ -366,7 +370,7 @@ impl Fleet {
             }
             CommandBody::AdvertiseApi { replica, address } => self.advertise_api(replica, address),
             CommandBody::RaiseLevel { to, replicas } => self.raise_level(at, to, &replicas),
-            CommandBody::CreateToken(new) => self.create_token(at, *new),
+            CommandBody::CreateToken(new) => self.create_token(at, *new, BTreeMap::new()),
             CommandBody::RevokeToken { id } => self.revoke_token(id),
             CommandBody::SpendToken { id } => self.spend_token(at, id),
             CommandBody::PauseContainer { id, paused } => self.pause_container(at, id, paused),
@@ -473,6 +477,7 @@ impl Fleet {
             CommandBody::Relocate(relocation) => self.relocate(at, *relocation),
             CommandBody::Service(command) => self.apply_service(at, *command),
             CommandBody::Protection(command) => self.apply_protection(at, *command),
+            CommandBody::Credential(command) => self.apply_credential(at, *command),
             CommandBody::Recovery(command) => self.apply_recovery(at, *command),
             CommandBody::Secret(command) => self.apply_secret(at, *command),
             CommandBody::DrainHosts { hosts } => self.drain_hosts(at, &hosts),

@@ -2,3 +2,4 @@
 
 pub(super) mod revocations;
 pub(super) mod tokens;
+mod users;

@@ -1,7 +1,7 @@
 //! Certificates that were revoked before their expiry.
 //!
 //! Guarantees: from the revoking command on, no command authenticated with a revoked certificate is
-//! applied. An entry is dropped once all its certificates have expired, and there are at most
+//! applied. An entry may be dropped once all its certificates have expired, and there are at most
 //! [`REVOCATIONS_MAX`]. Certificates of a removed endpoint are not valid for a new endpoint of the
 //! same name, unless a thousand revocations have happened since. No replica is disconnected: a
 //! replica that uses such a certificate needs a new one first.
@@ -63,8 +63,17 @@ impl Fleet {
 
     /// Returns whether the certificate is revoked.
     pub fn revokes(&self, certificate: &Certificate) -> bool {
-        let revocation = self.revoked.entries.get(&certificate.holder);
-        revocation.is_some_and(|revocation| certificate.issued_at <= revocation.at)
+        self.revoked_until(&certificate.holder) >= Some(certificate.issued_at)
+    }
+
+    /// The subject's certificates up to this time of issue are revoked.
+    pub fn revoked_until(&self, subject: &CertificateSubject) -> Option<Timestamp> {
+        subject.revocable_as().filter_map(|it| Some(self.revoked.entries.get(&it)?.at)).max()
+    }
+
+    /// A time of issue that covers all known certificates of the subject, whichever clock has dated them.
+    fn last_issue(&self, subject: &CertificateSubject) -> Timestamp {
+        self.certificates_of(subject).map(|(it, _)| it.issued_at).fold(self.time, Timestamp::max)
     }
 
     /// Revokes the certificates of `holder` that were issued up to `until` (default: now).
@@ -82,7 +91,8 @@ impl Fleet {
                 "must be a role and an id, such as client/alice".to_owned(),
             ));
         }
-        let until = until.map_or(at.time, |until| until.min(at.time));
+        let last = self.last_issue(&holder);
+        let until = until.map_or(last, |until| until.min(last));
         let replica = Some(&holder).filter(|holder| holder.role == SCHEDULER);
         if let Some(replica) = replica.and_then(|holder| holder.id.parse().ok())
             && self.replica_info(replica).is_some_and(|info| info.certified_at <= until)
@@ -91,7 +101,7 @@ impl Fleet {
         }
         let mut entries = (*self.revoked.entries).clone();
         let until = entries.get(&holder).map_or(until, |before| before.at.max(until));
-        let ends = Timestamp(at.time.0.saturating_add(longest_ms));
+        let ends = Timestamp(at.time.max(until).0.saturating_add(longest_ms));
         entries.insert(holder.clone(), Revocation { at: until, ends });
         if self.feature_level >= FeatureLevel::ENDPOINTS_REVOKED {
             self.evict_old_revocations(&mut entries);
@@ -116,8 +126,9 @@ impl Fleet {
             return;
         }
         let mut entries = (*self.revoked.entries).clone();
-        let ends = Timestamp(at.time.0.saturating_add(ENDPOINT_CERTIFIED_MS));
-        entries.insert(holder, Revocation { at: at.time, ends });
+        let until = self.last_issue(&holder).max(self.revoked_until(&holder).unwrap_or(at.time));
+        let ends = Timestamp(until.0.saturating_add(ENDPOINT_CERTIFIED_MS));
+        entries.insert(holder, Revocation { at: until, ends });
         self.evict_old_revocations(&mut entries);
         self.revoked = RevocationList::new(entries);
     }
@@ -126,6 +137,9 @@ impl Fleet {
     /// Endpoints are removed often, and such a revocation matters only in the rare case that the
     /// name is reused.
     fn evict_old_revocations(&self, entries: &mut Revocations) {
+        if entries.len() > REVOCATIONS_MAX {
+            entries.retain(|_, it| it.ends > self.time);
+        }
         while entries.len() > REVOCATIONS_MAX {
             let removed = entries.iter().filter(|(holder, _)| {
                 holder.role == ENDPOINT && !self.names.endpoints.contains_key(&holder.id)
@@ -142,7 +156,9 @@ impl Fleet {
             return Err(format!("revocations contradict themselves: {:?}", self.revoked));
         }
         match self.revoked.next_expiry {
-            Some(end) if end <= self.time => Err("a revocation outlived its time".to_owned()),
+            Some(end) if end <= self.time && !self.has_safeguards() => {
+                Err("a revocation outlived its time".to_owned())
+            }
             Some(_) | None => Ok(()),
         }
     }

@@ -21,6 +21,7 @@ use std::sync::Arc;
 pub(in crate::fleet) const TOKENS_MAX: usize = 10_000;
 /// A tenant that has this many API tokens cannot create more with its own credentials.
 const TENANT_TOKENS_MAX: usize = 100;
+const EXPIRED_MAX: usize = 1000;
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(in crate::fleet) struct Tokens {
@@ -45,6 +46,28 @@ impl Tokens {
             self.by_expiry.remove(&(end, id));
         }
         Some(token)
+    }
+
+    /// Includes the expired tokens that are still kept.
+    pub fn stored(&self) -> impl Iterator<Item = &Token> {
+        self.by_id.values().map(AsRef::as_ref)
+    }
+
+    /// Deletes the oldest expired tokens beyond `EXPIRED_MAX`, and an expired token with the name of a new one.
+    fn make_room(&mut self, now: Timestamp, endpoint: EndpointId, name: &str) {
+        let expired = Vec::from_iter(
+            self.by_expiry.iter().take_while(|(end, _)| *end <= now).map(|(_, id)| *id),
+        );
+        for (newer, id) in expired.into_iter().rev().enumerate() {
+            if newer >= EXPIRED_MAX
+                || self
+                    .by_id
+                    .get(&id)
+                    .is_some_and(|it| it.meta.endpoint == endpoint && it.name == name)
+            {
+                self.remove(id);
+            }
+        }
     }
 
     pub fn expire(&mut self, now: Timestamp) {
@@ -73,11 +96,15 @@ impl Tokens {
 impl Fleet {
     /// Returns all tokens, ordered by id.
     pub fn tokens(&self) -> impl Iterator<Item = &Token> {
-        self.tokens.by_id.values().map(AsRef::as_ref)
+        self.tokens.stored().filter(|it| it.expires_at.is_none_or(|end| self.time < end))
     }
 
     pub fn token(&self, id: TokenId) -> Option<&Token> {
-        self.tokens.by_id.get(&id).map(AsRef::as_ref)
+        self.tokens
+            .by_id
+            .get(&id)
+            .map(AsRef::as_ref)
+            .filter(|it| it.expires_at.is_none_or(|end| self.time < end))
     }
 
     /// Returns the valid token that matches a credential. `now` is the local replica's clock, which
@@ -91,7 +118,11 @@ impl Fleet {
     pub(in crate::fleet) fn check_principal(&self, principal: &Principal) -> Result<(), Rejection> {
         match principal {
             Principal::Token(id) if self.token(*id).is_none() => Err(Rejection::TokenEnded),
-            Principal::Certificate(certificate) if self.revokes(certificate) => {
+            // A replica of an earlier release would not find the revocation of a subject with a holder.
+            Principal::Certificate(certificate)
+                if (self.has_safeguards() || certificate.holder.is_well_formed())
+                    && self.revokes(certificate) =>
+            {
                 Err(Rejection::CertificateRevoked)
             }
             Principal::Token(_)
@@ -102,7 +133,12 @@ impl Fleet {
         }
     }
 
-    pub(in crate::fleet) fn create_token(&mut self, at: ApplyContext, new: NewToken) -> Answer {
+    pub(in crate::fleet) fn create_token(
+        &mut self,
+        at: ApplyContext,
+        new: NewToken,
+        labels: BTreeMap<String, String>,
+    ) -> Answer {
         let NewToken { id, name, endpoint, grant, digest, lifetime_ms } = new;
         check_name(NameKind::Token, &name)?;
         if endpoint != EndpointId::SYSTEM && !self.endpoints.contains_key(&endpoint) {
@@ -130,7 +166,8 @@ impl Fleet {
             ));
         }
         let expires_at = lifetime_ms.map(|span| Timestamp(at.time.0.saturating_add(span)));
-        let meta = at.meta(endpoint, BTreeMap::new());
+        let meta = at.meta(endpoint, labels);
+        self.tokens.make_room(at.time, endpoint, &name);
         self.tokens.put(Token { id, name, grant, digest, expires_at, meta });
         Ok(Change::TokenCreated { token: id })
     }
@@ -159,16 +196,16 @@ impl Fleet {
     /// belongs to an unknown endpoint.
     pub(in crate::fleet) fn check_tokens(&self) -> Result<(), String> {
         let mut fresh = Tokens::default();
-        self.tokens().cloned().for_each(|token| fresh.put(token));
+        self.tokens.stored().cloned().for_each(|token| fresh.put(token));
         if fresh != self.tokens {
             return Err(format!("tokens are {:?}, should be {fresh:?}", self.tokens));
         }
-        for token in self.tokens() {
+        for token in self.tokens.stored() {
             let owner = token.meta.endpoint;
             if owner != EndpointId::SYSTEM && self.endpoint(owner).is_none() {
                 return Err(format!("{} is of an unknown endpoint", token.id));
             }
-            if token.expires_at.is_some_and(|end| end <= self.time) {
+            if !self.has_safeguards() && token.expires_at.is_some_and(|end| end <= self.time) {
                 return Err(format!("the time of {} is over", token.id));
             }
         }

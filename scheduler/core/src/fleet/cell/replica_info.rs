@@ -42,6 +42,17 @@ impl Fleet {
         self.api_addresses.get(&replica).copied()
     }
 
+    /// Returns the URL of each replica whose `/v1` API has TLS.
+    pub fn api_urls(&self) -> impl Iterator<Item = (u64, String)> {
+        self.replica_infos.iter().filter_map(|(id, info)| {
+            let mut address = self.api_address(*id).filter(|it| it.tls)?.address;
+            if address.ip().is_unspecified() {
+                address.set_ip(info.nodes.ip());
+            }
+            Some((*id, format!("https://{address}")))
+        })
+    }
+
     /// Returns the scheduler list that is sent to nodes. `None` until the cell is bootstrapped and
     /// a replica has published its info.
     pub fn schedulers(&self) -> Option<Schedulers> {

@@ -119,6 +119,7 @@ impl Fleet {
             | CommandBody::Secret(_)
             | CommandBody::Recovery(_)
             | CommandBody::Protection(_)
+            | CommandBody::Credential(_)
             | CommandBody::CreateCluster { .. }
             | CommandBody::CreateEndpoint { .. }
             | CommandBody::HostSeen { .. }

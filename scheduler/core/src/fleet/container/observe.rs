@@ -9,6 +9,7 @@ use berth_model::availability::{Finding, HaPolicy, Proof};
 use berth_model::change::{Answer, Change};
 use berth_model::container::{Exit, FinishedRun};
 use berth_model::report::Fact;
+use berth_model::self_check::{CLOCK_LABEL, CLOCK_TOLERANCE_MS};
 use berth_model::{
     ContainerId, DockerAction, EndpointId, Epoch, FeatureLevel, Health, HostId, NumaNodes,
     Rejection, Restarts, Timestamp, VmState,
@@ -209,6 +210,14 @@ impl Fleet {
             stop_requested: stop.is_some() || vm.restarts.held,
         };
         let restarts = restarts::next(vm.spec.restart, vm.restarts, end, at.time);
+        // A service compares the end of a task with the cell's time.
+        let is_misdated = finished_at.0 > at.time.0.saturating_add(CLOCK_TOLERANCE_MS)
+            || self.host(host).is_some_and(|it| it.facts.labels.contains_key(CLOCK_LABEL));
+        let (started_at, finished_at) =
+            match is_misdated && vm.task().is_some() && self.has_safeguards() {
+                true => (end.lasted_ms.map(|ms| Timestamp(at.time.0.saturating_sub(ms))), at.time),
+                false => (started_at, finished_at),
+            };
         if vm.displaced || vm.comes_back {
             let restarts =
                 if vm.comes_back { restarts::after_planned_stop(vm.restarts) } else { vm.restarts };

@@ -311,7 +311,7 @@ impl Fleet {
         }
     }
 
-    fn put_service(&mut self, service: Service) {
+    pub(super) fn put_service(&mut self, service: Service) {
         self.limit_admitted_slots(service.id, service.spec.replicas);
         self.take_service(service.id);
         self.hash.add(hash::auxiliary_entry(&service));

@@ -239,7 +239,7 @@ pub(super) fn encode(fleet: &Fleet) -> Vec<u8> {
             .map(|call| (call.since, call.awaited.iter().copied().collect())),
         feature_level: fleet.feature_level,
         speakers: fleet.replica_infos.iter().map(|(replica, info)| (*replica, *info)).collect(),
-        tokens: fleet.tokens().collect(),
+        tokens: fleet.tokens.stored().collect(),
         revoked: fleet.revocations(),
     })
 }

@@ -35,6 +35,7 @@ mod switches;
 mod system_vms;
 mod tenants;
 mod tokens;
+mod users;
 mod volume_jobs;
 mod volume_schedules;
 mod volumes;

@@ -76,6 +76,10 @@ proptest! {
         let restored = Fleet::decode(&one.encode()).unwrap();
         prop_assert_eq!(restored.encode(), one.encode());
         prop_assert_eq!(restored.state_hash(), one.state_hash());
+        two = restored;
+        [&mut one, &mut two].into_iter().for_each(|it| it.rewind(index + 1, Timestamp(time.0 / 2)));
+        prop_assert_eq!(one.check_invariants(), Ok(()));
+        prop_assert_eq!(one.state_hash(), two.state_hash());
     }
 }
 

@@ -15,6 +15,7 @@ use crate::fleet::names::{check_name, taken};
 use crate::fleet::{ApplyContext, Fleet, hash};
 use berth_model::change::{Answer, Change};
 use berth_model::rejection::NameKind;
+use berth_model::self_check::CLOCK_TOLERANCE_MS;
 use berth_model::volume::{SNAPSHOTS_MAX, series};
 use berth_model::{
     ContainerId, ContainerSpec, DatastoreId, EndpointId, FeatureLevel, JobReport, JobState,
@@ -98,6 +99,14 @@ impl Fleet {
         let updated = next_job(job.clone(), place, reported.clone());
         if updated == job && snapshots == volume.snapshots {
             return Ok(Change::Nothing);
+        }
+        let (mut job, mut updated) = (job, updated);
+        // The job has outlasted a rewind of the cell's time.
+        if !updated.state.is_in_progress()
+            && since.0 > at.time.0.saturating_add(CLOCK_TOLERANCE_MS)
+            && self.has_safeguards()
+        {
+            (job.since, updated.since) = (at.time, at.time);
         }
         self.change_volume(at, id, |volume| {
             volume.snapshots = snapshots;

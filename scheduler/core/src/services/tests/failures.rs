@@ -247,3 +247,22 @@ fn restored_service_without_running_tasks_starts_none_after_an_unrelated_update(
         assert_eq!(driver.active(), tasks);
     }
 }
+
+#[test]
+fn task_is_replaced_whether_the_clock_of_the_cell_or_of_its_host_was_ahead() {
+    for is_cell_ahead in [true, false] {
+        let mut driver = Driver::new(3).deploy(web(2));
+        let (now, container) = (driver.now(), driver.active()[0]);
+        let (epoch, finished_at) = (driver.vm(container).epoch, Timestamp(now.0 + 86_400_000));
+        driver.cell.time = if is_cell_ahead { finished_at.0 } else { now.0 };
+        let facts =
+            vec![berth_model::Fact::VmExited { container, epoch, exit: exit(1), finished_at }];
+        driver.apply(CommandBody::Observe { host: driver.host_of(container), facts }).unwrap();
+        if is_cell_ahead {
+            driver.cell.fleet.rewind(driver.cell.index, now);
+            driver.cell.time = now.0;
+        }
+        driver.settle();
+        driver.assert_converged();
+    }
+}

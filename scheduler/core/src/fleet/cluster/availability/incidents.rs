@@ -193,7 +193,7 @@ impl Fleet {
         })
     }
 
-    pub(super) fn change_incident(
+    pub(in crate::fleet) fn change_incident(
         &mut self,
         at: ApplyContext,
         number: u64,

@@ -188,6 +188,17 @@ impl Migrations {
         self.hash.get().wrapping_add(self.started_count)
     }
 
+    /// Dates nothing later than `now`.
+    pub fn rewind(&mut self, now: berth_model::Timestamp) {
+        let mut stored = self.stored();
+        for one in stored.open.iter_mut().chain(&mut stored.ended).map(Arc::make_mut) {
+            one.since = one.since.min(now);
+            one.ended.iter_mut().for_each(|(at, _)| *at = now.min(*at));
+        }
+        stored.drains.iter_mut().for_each(|(_, it)| it.since = it.since.min(now));
+        *self = stored.into();
+    }
+
     pub fn stored(&self) -> StoredMigrations {
         StoredMigrations {
             begun: self.started_count,

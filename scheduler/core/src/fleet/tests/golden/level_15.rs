@@ -108,3 +108,27 @@ fn encodings_for_reports_and_claims_are_stable() {
     ];
     expect!["022001010101010101010101010101010101010101010101010101010101010101010302010101610800010203040161050601610007100101010101010101010101010101010115fbe803fc01000040160102000000170101610003"].assert_eq(&hex(&encode(&(commands, settings))));
 }
+
+#[test]
+fn encodings_for_credentials_are_stable() {
+    use berth_model::auth::certificate::{Certificate, CertificateSubject};
+    use berth_model::auth::credentials::{CertificateRecord, CredentialCommand::*, Signing};
+    use berth_model::self_check::SchedulerProblem::*;
+    let (text, holder) = (|| "a".to_owned(), CertificateSubject::of_user("b"));
+    let record = CertificateRecord { creator: Some(text()), expires_at: Timestamp(2) };
+    let signing = Signing { shares_key: true, dns_name: Some(text()) };
+    let listed = std::sync::Arc::new([((holder.clone(), Timestamp(1)), record.clone())].into());
+    let settings = [Setting::Certificates(listed), Setting::Signing(signing.clone())];
+    let commands = [
+        super::super::users::token_of("c", 1, None),
+        RecordCertificate { certificate: Certificate { holder, issued_at: Timestamp(1) }, record },
+        RemoveUser(text()),
+        SetSigning(signing),
+    ];
+    let all = (
+        commands.map(|it| CommandBody::Credential(Box::new(it))),
+        settings,
+        [AuthorityExpiring, NoAuthorityKey, BackupsLocal],
+    );
+    expect![""].assert_eq(&hex(&encode(&all)));
+}
