@@ -14,6 +14,7 @@ pub mod hosts;
 pub mod install;
 pub mod leftovers;
 pub mod load;
+pub mod machines;
 pub mod namespaces;
 pub mod nfs;
 pub mod outside;

@@ -22,6 +22,7 @@ mod full_disk;
 mod generated_clients;
 mod guest_environment;
 mod inspect;
+mod installed;
 mod manual;
 mod many_networks;
 mod metrics;

@@ -25,7 +25,7 @@ commands:
   test FILTERS             run the tests whose names contain one of FILTERS
   test --quick             run the tests that need no root, browser, guest or installed package
   test --full              run every test
-  test --share N           run share N, 1 to 11, of what --full adds; `commit` chooses one from the
+  test --share N           run share N, 1 to 12, of what --full adds; `commit` chooses one from the
                            hash of HEAD
   test --long [FILTERS]    run every test with higher counts and durations; takes hours, in the
                            parts listed below

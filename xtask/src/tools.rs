@@ -83,6 +83,7 @@ pub fn to_test() -> Vec<Tool> {
         "docker-compose",
         "is the standalone Compose that preceded the plugin",
     ));
+    tools.push(tool("faketime", "faketime", "moves the clocks of installed machines"));
     tools.push(tool("keepalived", "keepalived", "moves a service's address between hosts"));
     tools.push(tool("npm", "npm", "tests the web console"));
     tools.push(tool("chromium", "chromium", "is the browser of those tests"));

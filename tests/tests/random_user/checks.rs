@@ -133,8 +133,11 @@ pub fn await_nothing_left(operator: &User<'_>) {
         }
         Ok(())
     });
-    leftovers::await_none(operator.cell);
-    let description = operator.cell.description();
+}
+
+pub fn await_no_files(cell: &Cell) {
+    leftovers::await_none(cell);
+    let description = cell.description();
     wait::until(TIMEOUT, "no images or run directories remain", || {
         let stores =
             array(&description["datastores"]).iter().map(|it| Path::new(text(&it["path"])));
@@ -148,6 +151,9 @@ pub fn await_nothing_left(operator: &User<'_>) {
         let left: Vec<_> = images.chain(of_vms).collect();
         if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
     });
+}
+
+pub fn delete_endpoints(operator: &User<'_>) {
     for tenant in TENANTS {
         operator.cli(&format!("endpoint delete {tenant}")).expect("an empty endpoint is deleted");
     }

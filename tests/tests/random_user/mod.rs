@@ -8,9 +8,11 @@
 //! The seed determines each user's requests, but not how different users' requests interleave.
 
 mod checks;
+mod installed;
 mod operator;
 mod restore;
 mod services;
+mod site;
 mod tenant;
 mod user;
 
@@ -32,14 +34,21 @@ const TENANTS: [&str; 3] = ["red", "green", "blue"];
 #[test]
 fn random_requests_and_faults_keep_apis_consistent_and_leak_nothing() {
     let _claims = Claims::begin();
+
+    let cell = start_cell("ru", PORT_BASE, 3);
+    run_rounds(&cell, &TENANTS.map(|name| Tenant::create(&cell, name)), || {
+        checks::await_no_files(&cell)
+    });
+    checks::assert_no_panic(&cell);
+}
+
+fn run_rounds(cell: &dyn site::Site, tenants: &[Tenant], await_no_files: impl Fn()) {
     let seed = seed();
     claim(&format!("no request gets a 500 or hangs (BERTH_SEED={seed})"));
-    let cell = start_cell("ru", PORT_BASE, 3);
-    let tenants = TENANTS.map(|name| Tenant::create(&cell, name));
     // The first tenant has two users, whose requests race.
     let logins = tenants.iter().chain(&tenants[..1]).map(Some).chain([None]);
     let mut users: Vec<User<'_>> =
-        logins.zip(0..).map(|(tenant, n)| User::new(&cell, tenant, seed * 8 + n)).collect();
+        logins.zip(0..).map(|(tenant, n)| User::new(cell, tenant, seed * 8 + n)).collect();
 
     for round in 1..=by_length(3, 30) {
         act(&mut users, ROUND);
@@ -57,7 +66,8 @@ fn random_requests_and_faults_keep_apis_consistent_and_leak_nothing() {
     operator::end_faults(operator);
     users[..TENANTS.len()].iter_mut().for_each(checks::delete_everything);
     checks::await_nothing_left(operator);
-    checks::assert_no_panic(&cell);
+    await_no_files();
+    checks::delete_endpoints(operator);
 }
 
 fn actions_of(user: &User<'_>) -> Vec<Action> {

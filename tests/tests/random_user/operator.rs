@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use berth_tests::wait;
-use rustix::process::{Pid, Signal, kill_process};
+
 use serde_json::{Value, json};
 
 use super::tenant::{CONTAINERS, VOLUMES, cli};
@@ -101,6 +101,13 @@ pub const ACTIONS: &[Action] = &[
     action("risks", 4, |it| {
         cli(it, &["get risks", "risk accept quorum", "risk reopen quorum"], "{}")
     }),
+    action("users", 4, |it| {
+        cli(
+            it,
+            &["user list", "token create spare --role viewer --holder guest", "user remove guest"],
+            "{}",
+        )
+    }),
     action("capacity", 2, |it| it.cli("capacity --memory 256m").is_ok()),
     action("balance", 3, |it| cli(it, &CLUSTERS, "balance {}")),
     action("release brake", 3, |it| cli(it, &CLUSTERS, "ha release-brake {}")),
@@ -111,7 +118,7 @@ pub const ACTIONS: &[Action] = &[
     action("kill a node", 2, |it| kill(it, "node", &[1, 2, 3, 4])),
     action("kill a host", 3, |it| {
         let host = it.pick(&HOSTS);
-        it.dead_hosts.is_empty() && switch_power(it, "kill", host) && it.dead_hosts.insert(host)
+        it.dead_hosts.is_empty() && it.cell.switch_power(host, false) && it.dead_hosts.insert(host)
     }),
     action("revive a host", 1, revive),
 ];
@@ -119,7 +126,11 @@ pub const ACTIONS: &[Action] = &[
 /// Restores every scheduler and host, and ends all drains and maintenance.
 pub fn end_faults(operator: &mut User<'_>) {
     revive(operator);
-    (1..=operator.replicas).for_each(|replica| operator.cell.await_scheduler(replica));
+    for [api, _] in (1..=operator.replicas).map(|it| operator.cell.urls(it)) {
+        wait::until(RECOVERY, "every scheduler responds", || {
+            operator.cli(&format!("get hosts --api {api}"))
+        });
+    }
     wait::until(RECOVERY, "every host is connected", || {
         for cluster in
             operator.list("/clusters")?.iter().filter(|it| !it["rolling_maintenance"].is_null())
@@ -139,29 +150,14 @@ pub fn end_faults(operator: &mut User<'_>) {
     });
 }
 
-/// Kills a random process of the given kind. `berth up` restarts it.
+/// Kills a random process of the given kind.
 fn kill(operator: &mut User<'_>, kind: &str, numbers: &[u16]) -> bool {
-    let (number, description) = (operator.pick(numbers), operator.cell.description());
-    let mut processes = description["processes"].as_array().expect("processes").iter();
-    let process = processes.find(|it| it["kind"] == kind && it["number"] == number);
-    let pid = process.and_then(|it| Pid::from_raw(it["pid"].as_i64()?.try_into().ok()?));
-    // Check the process's command line before killing it, because the PID of an exited process may
-    // have been reused.
-    let state = operator.cell.state.path().to_string_lossy();
-    let is_ours = |pid: &Pid| {
-        let arguments = std::fs::read_to_string(format!("/proc/{}/cmdline", pid.as_raw_nonzero()));
-        arguments.is_ok_and(|arguments| arguments.contains(&*state))
-    };
-    pid.filter(is_ours).is_some_and(|pid| kill_process(pid, Signal::KILL).is_ok())
+    let number = operator.pick(numbers);
+    operator.cell.kill(kind, number)
 }
 
 fn revive(operator: &mut User<'_>) -> bool {
     let Some(host) = operator.dead_hosts.pop_first() else { return false };
-    assert!(switch_power(operator, "revive", host), "{host} cannot be revived");
+    assert!(operator.cell.switch_power(host, true), "{host} cannot be revived");
     true
-}
-
-fn switch_power(operator: &User<'_>, verb: &str, host: &str) -> bool {
-    let state = operator.cell.state.path().display();
-    operator.cli(&format!("host {verb} {host} --state {state}")).is_ok()
 }

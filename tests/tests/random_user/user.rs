@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use berth_tests::cell::Cell;
 use berth_tests::docker::{finish_within, spawn};
 use berth_tests::{from_environment, wait};
 use rand::rngs::StdRng;
@@ -13,6 +12,7 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use serde_json::Value;
 
+use super::site::Site;
 use super::tenant::Tenant;
 
 /// A request that takes longer than this counts as hung.
@@ -34,7 +34,7 @@ pub const fn action(name: &'static str, weight: u32, run: fn(&mut User<'_>) -> b
 }
 
 pub struct User<'a> {
-    pub cell: &'a Cell,
+    pub cell: &'a dyn Site,
     /// The tenant that this user acts for, or `None` for the cell's operator.
     pub tenant: Option<&'a Tenant>,
     /// The names of the actions that have succeeded.
@@ -64,8 +64,8 @@ impl Response {
 }
 
 impl<'a> User<'a> {
-    pub fn new(cell: &'a Cell, tenant: Option<&'a Tenant>, seed: u64) -> Self {
-        let replicas = u16::try_from(cell.pids("scheduler", None).len()).expect("a few replicas");
+    pub fn new(cell: &'a dyn Site, tenant: Option<&'a Tenant>, seed: u64) -> Self {
+        let replicas = cell.replicas();
         let (succeeded, dead_hosts) = Default::default();
         User {
             cell,
@@ -99,11 +99,11 @@ impl<'a> User<'a> {
 
     /// Sends a Docker API request. `request` is a method and a path. A null `body` is not sent.
     pub fn docker(&self, request: &str, body: Value) -> Response {
-        self.send(&self.cell.docker(self.replica).host.replace("tcp:", "http:"), request, body)
+        self.send(&self.cell.urls(self.replica)[1], request, body)
     }
 
     pub fn v1(&self, request: &str, body: Value) -> Response {
-        self.send(&format!("{}/v1", self.cell.api(self.replica)), request, body)
+        self.send(&format!("{}/v1", self.cell.urls(self.replica)[0]), request, body)
     }
 
     /// Returns the items of a `/v1` list route.
@@ -115,8 +115,9 @@ impl<'a> User<'a> {
     /// Runs `berth`, and returns its output or its error.
     pub fn cli(&self, line: &str) -> Result<String, String> {
         let mut command = Command::new(from_environment("BERTH_BIN"));
-        command.args(line.split_whitespace()).env("BERTH_API", self.cell.api(self.replica));
-        command.envs(self.tenant.map(|tenant| ("BERTH_TOKEN", &tenant.token)));
+        command.args(line.split_whitespace()).env("BERTH_API", &self.cell.urls(self.replica)[0]);
+        command.envs(self.token().map(|it| ("BERTH_TOKEN", it)));
+        command.envs(self.cell.login().map(|(ca, _)| ("BERTH_CA", ca)));
         let outcome = finish_within(spawn(command), &format!("berth {line}"), HANG_TIMEOUT);
         // Exit code 2 is a usage error, which would be a bug in this test.
         let is_expected_code = matches!(outcome.code, Some(0 | 1));
@@ -127,12 +128,17 @@ impl<'a> User<'a> {
         if outcome.code == Some(0) { Ok(outcome.stdout) } else { Err(outcome.stderr) }
     }
 
+    fn token(&self) -> Option<&str> {
+        self.tenant.map(|it| it.token.as_str()).or(self.cell.login().map(|(_, token)| token))
+    }
+
     fn send(&self, base: &str, request: &str, body: Value) -> Response {
         let (method, path) = request.split_once(' ').expect("a method and a path");
         let mut curl = Command::new("curl");
         curl.args(["--silent", "--globoff", "--write-out", "\n%{http_code}", "--request", method]);
-        if let Some(tenant) = self.tenant {
-            curl.args(["--header", &format!("Authorization: Bearer {}", tenant.token)]);
+        curl.args(["--noproxy", "*"]).envs(self.cell.login().map(|(ca, _)| ("CURL_CA_BUNDLE", ca)));
+        if let Some(token) = self.token() {
+            curl.args(["--header", &format!("Authorization: Bearer {token}")]);
         }
         if !body.is_null() {
             curl.args(["--json", &body.to_string()]);

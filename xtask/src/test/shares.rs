@@ -24,7 +24,7 @@ pub struct Share {
     pub required_by: &'static str,
 }
 
-pub static SHARES: [Share; 11] = [
+pub static SHARES: [Share; 12] = [
     Share {
         name: "storage",
         minutes: 25,
@@ -107,6 +107,13 @@ pub static SHARES: [Share; 11] = [
         required_by: "Cargo.toml Cargo.lock console/package xtask/src/package xtask/src/cargo.rs \
                       cli/build.rs cli/debian/ cli/systemd/ guest/assets/ tests/package/",
     },
+    Share {
+        name: "installed",
+        minutes: 10,
+        parts: &[tests("installed", "", Tests::Listed(INSTALLED))],
+        covers: "cli/src/setup/ cli/src/daemon/ auth/ pki/ clock signing join",
+        required_by: "",
+    },
 ];
 
 const STORAGE: &[&str] = &[
@@ -155,6 +162,8 @@ const WORKLOADS: &[&str] = &[
 pub const INTERFACES: &[&str] =
     &["berth-node::power_cut", "berth-node::real_guest", "rolling_upgrade::", seaweedfs::TEST];
 
+const INSTALLED: &[&str] = &["installed::", "random_user::installed::"];
+
 const SERVICES: &[&str] = &["services::"];
 
 /// Schemathesis, and the clients that are generated from the OpenAPI document.
@@ -172,7 +181,7 @@ pub const ON_QEMU_10: &[&str] =
 
 /// The tests of all shards, in the entry format of [`Tests::Listed`].
 pub fn listed() -> Vec<&'static str> {
-    [STORAGE, FLEET, WORKLOADS, INTERFACES, SERVICES, ENGINES, RECOVERY, API].concat()
+    [STORAGE, FLEET, WORKLOADS, INTERFACES, SERVICES, ENGINES, RECOVERY, API, INSTALLED].concat()
 }
 
 /// Picks a test shard from the commit hash of `HEAD`, and returns its number, counted from 1.

@@ -1,0 +1,229 @@
+//! The life of a cell that is installed as in docs/install.md, and repaired as in docs/machines.md.
+//!
+//! Machines 1 to 3 are schedulers and hosts, with simulated VMs. Machine 4 is a laptop.
+
+use berth_tests::cell::Cell;
+use berth_tests::claims::{Claims, claim};
+use berth_tests::install::refused;
+use berth_tests::machines::{DISK_MIB, Machines, NAS, join_commands};
+use berth_tests::namespaces::ran_as_root;
+use rand::seq::SliceRandom as _;
+
+const ALL: [usize; 3] = [1, 2, 3];
+const LAPTOP: usize = 4;
+const INIT: &str = "berth init --set hypervisor=simulated";
+
+#[test]
+fn installed_cell_outlives_each_of_its_machines() {
+    if ran_as_root() {
+        return;
+    }
+    let (_claims, cell) = (Claims::begin(), &Machines::create("in", 61, 4));
+    install(cell);
+    remove_user(cell);
+    ALL.into_iter().for_each(|n| lose_and_reinstall(cell, n));
+    ALL.into_iter().for_each(|n| readdress(cell, n));
+    cut_all_power(cell);
+    fill_disks(cell);
+    move_clocks(cell);
+    cut_all_power(cell);
+}
+
+fn install(cell: &Machines) {
+    claim("the printed commands install three machines, and a join checks its name and mounts");
+    let joins = join_commands(&cell.ok(1, &format!("{INIT} --dns-name berth.example")));
+    cell.mount_nas(1);
+    cell.ok(1, &format!("berth datastore add shared={NAS}"));
+    refused(&cell.run(2, &format!("{} --name h1", joins[0])), "--replace");
+    refused(&cell.run(2, &format!("{} --name h1 --replace", joins[0])), "still be running");
+    refused(&cell.run(2, &format!("{} --datastore shared={NAS}", joins[0])), "mount it");
+    for n in [2, 3] {
+        cell.ok(n, &format!("{}; {}", joins[0], joins[n - 1]));
+        refused(&cell.run(n, &format!("berth datastore add shared={NAS}")), "mount it");
+        assert_eq!(cell.ok(n, &format!("ls -A {NAS}")), "");
+        cell.mount_nas(n);
+        cell.ok(n, &format!("berth datastore add shared={NAS}"));
+    }
+    cell.ok(2, "berth context create --user bob --file $COMMON/bob.tar");
+    cell.ok(LAPTOP, "for n in 1 2 3; do echo 10.84.61.$n berth.example; done > /etc/hosts");
+    cell.ok(LAPTOP, "docker context import berth $COMMON/bob.tar; docker context use berth");
+    cell.ok(
+        1,
+        "cp -a ~/.config/berth/client.toml $COMMON; cp ~/.docker/contexts/tls/*/docker/* $COMMON",
+    );
+    cell.ok(LAPTOP, r#"mkdir -p ~/.config/berth; sed "s|/var/.*/docker|$COMMON|" $COMMON/client.toml > ~/.config/berth/client.toml"#);
+    cell.ok(LAPTOP, &format!("docker load -i {}", Cell::image_archive("busybox").display()));
+    cell.ok(
+        LAPTOP,
+        "docker run -d --pull=never --name web --restart always -v data:/data busybox forever",
+    );
+    await_health(cell);
+    cell.until(1, "ls /var/lib/berth/scheduler-backups/*.backup");
+}
+
+fn await_health(cell: &Machines) {
+    cell.until(LAPTOP, "status=$(berth status || true); echo \"$status\"; [[ $status =~ Health\\ +ok.*3\\ of\\ 3\\ up.*3\\ connected ]]");
+    cell.until(LAPTOP, "docker ps -a; docker exec web true");
+}
+
+fn remove_user(cell: &Machines) {
+    claim("one command removes a person's certificates and tokens, and no others");
+    cell.ok(3, "berth context create --user carol --file $COMMON/carol.tar");
+    cell.ok(3, "berth ca issue --directory /etc/berth/pki --role client --id carol --out $COMMON");
+    let carol = "--certificate $COMMON/client-carol.pem --key $COMMON/client-carol.key";
+    let own = cell.ok(LAPTOP, &format!("berth token create own --role admin {carol}"));
+    let robot = cell
+        .ok(LAPTOP, &format!("berth token create robot --holder ci --role viewer --token {own}"));
+    cell.ok(
+        LAPTOP,
+        "docker context import carol $COMMON/carol.tar; docker -c carol network create hers",
+    );
+    let audit = cell.ok(LAPTOP, "berth audit --principal carol");
+    assert!(
+        ["token/own", "client/carol", "/networks/create"].iter().all(|it| audit.contains(it)),
+        "{audit}"
+    );
+    refused(&cell.run(LAPTOP, "berth user remove caroll"), "no valid credential");
+    refused(&cell.run(LAPTOP, "berth ca revoke --role client --id caroll"), "no known certificate");
+    let removed = cell.ok(LAPTOP, "berth user remove carol");
+    assert!(removed.matches("\ncarol ").count() == 3 && removed.contains("robot"), "{removed}");
+    refused(&cell.run(LAPTOP, "docker -c carol ps"), "revoked");
+    refused(&cell.run(LAPTOP, &format!("berth get hosts --token {own}")), "revoked");
+    refused(&cell.run(LAPTOP, &format!("berth get hosts {carol}")), "");
+    cell.ok(LAPTOP, &format!("docker ps; berth get hosts --token {robot}"));
+}
+
+fn lose_and_reinstall(cell: &Machines, n: usize) {
+    claim(&format!("the cell works without machine {n}, and takes it back with an empty disk"));
+    cell.cut_power(n);
+    let survivor = n % 3 + 1;
+    cell.until(LAPTOP, &format!("berth status | grep 'h{n} .*dead'; docker exec web true"));
+    cell.ok(survivor, "berth doctor; HOME=/nonexistent berth replica list");
+    let joins = join_commands(&cell.ok(survivor, "berth init"));
+    cell.erase(n);
+    cell.boot(n);
+    cell.mount_nas(n);
+    refused(&cell.run(n, &joins[1].replace(&format!("--replace={n}"), "")), "--replace");
+    cell.ok(n, &format!("{}; {} --replace --datastore shared={NAS}", joins[1], joins[0]));
+    cell.ok(n, &format!("berth datastore forget h{n}-local"));
+    await_health(cell);
+}
+
+fn readdress(cell: &Machines, n: usize) {
+    claim(&format!("machine {n} gets another address"));
+    let (old, new) = (format!("10.84.61.{n}"), format!("10.84.61.10{n}"));
+    refused(&cell.run(n, &format!("berth readdress {new}")), "nothing was changed");
+    cell.ok(n, &format!("ip address del {old}/24 dev eth0; ip address add {new}/24 dev eth0; berth readdress {new}"));
+    cell.until(n, "docker --context berth ps; berth doctor");
+    cell.ok(LAPTOP, &format!("sed -i 's/{old} /{new} /' /etc/hosts"));
+    await_health(cell);
+}
+
+fn cut_all_power(cell: &Machines) {
+    let mut order = ALL;
+    order.shuffle(&mut rand::rng());
+    claim(&format!(
+        "all machines return from a power cut in the order {order:?}, and the NAS last"
+    ));
+    ALL.into_iter().for_each(|n| cell.cut_power(n));
+    order.into_iter().for_each(|n| cell.boot(n));
+    cell.until(LAPTOP, "berth status | grep 'datastore shared'");
+    order.into_iter().for_each(|n| cell.mount_nas(n));
+    await_health(cell);
+}
+
+fn fill_disks(cell: &Machines) {
+    claim("full disks show in the status, allow a revocation, and do no lasting harm");
+    ALL.into_iter().for_each(|n| cell.disk(n).shrink_to_free_mib(0));
+    cell.until(LAPTOP, "berth status | grep 'disk is nearly full'");
+    cell.until(2, "HOME=/nonexistent berth user remove ci");
+    ALL.into_iter().for_each(|n| cell.disk(n).grow_to_mib(DISK_MIB));
+    await_health(cell);
+}
+
+fn move_clocks(cell: &Machines) {
+    claim(
+        "a leader whose clock is ahead accepts fresh tokens, and its certificates can be revoked",
+    );
+    cell.until(1, "berth replica transfer 4");
+    cell.set_clock(1, "+5h");
+    cell.until(LAPTOP, "berth status | grep 'scheduler 4 has a clock'");
+    cell.ok(1, "berth get hosts --api https://10.84.61.101:7101 --token $(berth token create brief --role viewer --expires 5m)");
+    cell.ok(1, "berth ca issue --directory /etc/berth/pki --role client --id dan --out $COMMON");
+    let as_dan =
+        "berth get hosts --certificate $COMMON/client-dan.pem --key $COMMON/client-dan.key";
+    cell.ok(LAPTOP, &format!("{as_dan}; berth user remove dan"));
+    refused(&cell.run(LAPTOP, as_dan), "");
+    jump_a_year(cell, &ALL);
+    await_health(cell);
+}
+
+fn jump_a_year(cell: &Machines, machines: &[usize]) {
+    claim("tokens, certificates and restarts work after all clocks were a year ahead");
+    cell.ok(1, "echo $(hostname -I) h1 > /etc/hosts");
+    let earlier = format!(
+        "berth get hosts --token {}",
+        cell.ok(1, "berth token create month --role viewer --expires 30d")
+    );
+    cell.ok(1, "berth context create --user eve --docker-host h1:7111 --file $COMMON/eve.tar");
+    machines.iter().for_each(|n| cell.set_clock(*n, "+365d"));
+    cell.until(1, &format!("! {earlier}"));
+    cell.until(1, "berth user remove eve");
+    cell.until(
+        1,
+        "docker -c berth create --pull=never --name loop --restart always busybox sh -c 'exit 1'",
+    );
+    cell.until(1, "docker -c berth start loop");
+    machines.iter().for_each(|n| cell.set_clock(*n, "+0"));
+    cell.until(1, &earlier);
+    refused(&cell.run(1, "docker context import old $COMMON/eve.tar; docker -c old ps"), "revoked");
+    cell.ok(1, "berth context create --user eve --docker-host h1:7111 --file $COMMON/eve.tar; docker context import new $COMMON/eve.tar");
+    let count = "docker -c new inspect -f '{{.RestartCount}}' loop";
+    cell.until(1, &format!("[ $({count}) -gt {} ]", cell.ok(1, count)));
+    cell.ok(1, "docker -c new rm -f loop");
+}
+
+#[test]
+fn single_scheduler_survives_a_wrong_clock_and_a_move_and_shares_its_key_later() {
+    if ran_as_root() {
+        return;
+    }
+    let (_claims, cell) = (Claims::begin(), &Machines::create("is", 62, 2));
+    cell.mount_nas(1);
+    let joins = join_commands(&cell.ok(1, &format!("{INIT} --datastore shared={NAS}")));
+    cell.ok(1, &format!("docker -c berth load -i {}", Cell::image_archive("busybox").display()));
+    cell.ok(2, &joins[0]);
+    jump_a_year(cell, &[1]);
+
+    claim("a datastore that was configured by hand is used once it is mounted");
+    let table = format!("[[datastores]]\nname = \"shared\"\npath = \"{NAS}\"");
+    cell.ok(2, &format!("echo '{table}' | tee -a /etc/berth/{{node,keeper}}.toml; systemctl restart berth-{{keeper,node}}.service"));
+    cell.until(1, "berth status | grep 'h2 .*is rejected'");
+    cell.mount_nas(2);
+    cell.until(1, &format!("berth get hosts | grep 'h2 .* connected'; [ $(ls {NAS}/leases | grep -c '^host-[0-9a-f]*$') = 2 ]"));
+
+    claim("a host follows the only scheduler to its new address");
+    cell.ok(1, "ip address del 10.84.62.1/24 dev eth0; ip address add 10.84.62.9/24 dev eth0");
+    [1, 2].into_iter().for_each(|n| drop(cell.ok(n, "berth readdress 10.84.62.1=10.84.62.9")));
+
+    claim("a scheduler gets the CA's key and the common name only once the admin shares them");
+    cell.ok(2, &join_commands(&cell.ok(1, "berth ca share --off; berth init"))[1]);
+    // Earlier releases wrote no such section for a joined scheduler.
+    cell.ok(2, "sed -i '/^.join.$/,/^$/d' /etc/berth/scheduler.toml; systemctl restart berth-scheduler.service");
+    refused(&cell.run(2, "berth context create"), "berth ca share");
+    cell.until(1, "berth ca share --dns-name berth.example");
+    cell.ok(
+        2,
+        "echo 10.84.62.2 berth.example > /etc/hosts; berth context create; docker -c berth ps",
+    );
+
+    claim("expiries are announced, and schedulers renew their expired certificates");
+    for (offset, warning) in [("+810d", "of eve expires in"), ("+3600d", "CA that expires")] {
+        for n in [1, 2] {
+            cell.cut_power(n);
+            cell.set_clock(n, offset);
+            cell.boot(n);
+        }
+        cell.until(1, &format!("HOME=/nonexistent berth status | grep '{warning}'"));
+    }
+}
