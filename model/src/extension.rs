@@ -15,7 +15,7 @@ use crate::protection::{Admitted, KnownBackups};
 use crate::recovery::Hold;
 use crate::replaced_disk::DeltaHistory;
 use crate::rolling::RollingMaintenance;
-use crate::self_check::SchedulerReport;
+use crate::self_check::{ClockJump, SchedulerReport};
 use crate::service::Task;
 use crate::units::{Bytes, MilliCpus, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -128,6 +128,7 @@ settings! {
     KnownBackups(Arc<KnownBackups>): SAFEGUARDS for [Record::Volume(_)];
     Certificates(Arc<Certificates>): SAFEGUARDS for [Record::Cell];
     Signing(Signing): SAFEGUARDS for [Record::Cell];
+    ClockJump(ClockJump): SAFEGUARDS for [Record::Cell];
 }
 
 impl Setting {
@@ -268,6 +269,10 @@ impl Extension {
 
     pub fn certificates(&self) -> Option<&Certificates> {
         value!(self, Certificates).map(AsRef::as_ref)
+    }
+
+    pub fn clock_jump(&self) -> ClockJump {
+        value!(self, ClockJump).copied().unwrap_or_default()
     }
 
     pub fn signing(&self) -> Option<&Signing> {

@@ -53,6 +53,15 @@ pub enum SchedulerProblem {
     BackupsLocal,
 }
 
+/// The largest recent step of the cell's time. It was a wrong clock if the time later returns into it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClockJump {
+    pub from: Timestamp,
+    pub to: Timestamp,
+    /// The latest time that any rewind has left.
+    pub reached: Timestamp,
+}
+
 pub const fn is_expiring(expires_at_ms: u64, now: Timestamp) -> bool {
     expires_at_ms < now.0.saturating_add(EXPIRY_WARNING_MS)
 }

@@ -31,9 +31,10 @@ for path in /etc /var/lib; do
     mount -t overlay overlay -o "lowerdir=$path,upperdir=$2/upper$path,workdir=$2/work$path" $path
 done
 mount -t tmpfs tmpfs /run
+mount -t tmpfs tmpfs /dev/shm
 mkdir -p /run/berth/node /var/lib/home /var/lib/nas
 echo $RANDOM > /run/berth/node/simulated-boot
-echo; cat"#;
+echo; read"#;
 
 /// Machine `n`, counted from 1, has the host name `h<n>`.
 pub struct Machines {
@@ -128,6 +129,8 @@ impl Machines {
                 "--mount",
                 "--uts",
                 "--net",
+                "timeout",
+                "100",
                 "env",
                 &format!("LD_PRELOAD={FAKETIME}"),
                 "bash",
@@ -186,11 +189,13 @@ impl Drop for Machines {
     }
 }
 
-/// Extracts the commands from the output of `berth init`. The first adds a host, with simulated VMs.
+/// Extracts the commands from the output of `berth init`. Hosts get simulated VMs.
 pub fn join_commands(printed: &str) -> Vec<String> {
     let mut all = Vec::from_iter(
         printed.lines().filter(|it| it.starts_with("  berth join")).map(str::to_owned),
     );
-    all[0] += " --set hypervisor=simulated";
+    all.iter_mut()
+        .filter(|it| !it.contains("--scheduler"))
+        .for_each(|it| *it += " --set hypervisor=simulated");
     all
 }

@@ -1,5 +1,6 @@
 #!/bin/bash
 # Stands in for systemd on a test machine: runs the ExecStart of each unit, and restarts it when it ends.
+unset FAKETIME_SHARED
 start() {
     [ ! -e "/run/$1.group" ] || return 0
     setsid bash -c 'while :; do $1 & echo $! > "/run/$2.pid"; wait; sleep 2; done' - \

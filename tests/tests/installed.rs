@@ -35,7 +35,7 @@ fn install(cell: &Machines) {
     cell.mount_nas(1);
     cell.ok(1, &format!("berth datastore add shared={NAS}"));
     refused(&cell.run(2, &format!("{} --name h1", joins[0])), "--replace");
-    refused(&cell.run(2, &format!("{} --name h1 --replace", joins[0])), "still be running");
+    refused(&cell.run(2, &format!("{} --name h1 --replace", joins[0])), "a token for it");
     refused(&cell.run(2, &format!("{} --datastore shared={NAS}", joins[0])), "mount it");
     for n in [2, 3] {
         cell.ok(n, &format!("{}; {}", joins[0], joins[n - 1]));
@@ -63,7 +63,7 @@ fn install(cell: &Machines) {
 
 fn await_health(cell: &Machines) {
     cell.until(LAPTOP, "status=$(berth status || true); echo \"$status\"; [[ $status =~ Health\\ +ok.*3\\ of\\ 3\\ up.*3\\ connected ]]");
-    cell.until(LAPTOP, "docker ps -a; docker exec web true");
+    cell.until(LAPTOP, "docker ps -a | grep ' Up .*web'");
 }
 
 fn remove_user(cell: &Machines) {
@@ -97,14 +97,14 @@ fn lose_and_reinstall(cell: &Machines, n: usize) {
     claim(&format!("the cell works without machine {n}, and takes it back with an empty disk"));
     cell.cut_power(n);
     let survivor = n % 3 + 1;
-    cell.until(LAPTOP, &format!("berth status | grep 'h{n} .*dead'; docker exec web true"));
+    cell.until(LAPTOP, &format!("berth status | grep 'h{n} .*dead'; berth get vms | grep 'web .*running' | grep -v ' h{n} '"));
     cell.ok(survivor, "berth doctor; HOME=/nonexistent berth replica list");
     let joins = join_commands(&cell.ok(survivor, "berth init"));
     cell.erase(n);
     cell.boot(n);
     cell.mount_nas(n);
     refused(&cell.run(n, &joins[1].replace(&format!("--replace={n}"), "")), "--replace");
-    cell.ok(n, &format!("{}; {} --replace --datastore shared={NAS}", joins[1], joins[0]));
+    cell.ok(n, &format!("{}; {} --datastore shared={NAS}", joins[1], joins[2]));
     cell.ok(n, &format!("berth datastore forget h{n}-local"));
     await_health(cell);
 }

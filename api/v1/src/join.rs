@@ -14,9 +14,9 @@ use super::parameter::{Parameter, ParameterType};
 use super::request::{WriteRequest, reading};
 use super::{revocations, self_service, signing};
 use actix_web::HttpResponse;
-use berth_api_operations::access::{self, Denied, RequiredAccess};
+use berth_api_operations::access::{Denied, RequiredAccess};
 use berth_api_operations::clock;
-use berth_model::auth::certificate::Certificate;
+use berth_model::auth::certificate::CertificateSubject;
 use berth_model::auth::token::Joiner;
 use berth_model::availability::{Finding, Incident};
 use berth_model::command::{CommandBody, Principal};
@@ -152,11 +152,22 @@ async fn join(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let (token, process) = join_token(&reading.fleet, &body.token)?;
     let (id, is_scheduler) = (token.id, matches!(process, Joiner::Replica(_)));
-    let replaced = call
-        .text("replace")
-        .map(|name| replaced_host(&reading.fleet, process, name))
-        .transpose()?;
-    let identity = identity(call.api.tls.identity().cell.clone(), replaced.unwrap_or(process));
+    let identity = identity(call.api.tls.identity().cell.clone(), process);
+    let mut write = WriteRequest::read(&call);
+    write.principal = Principal::Token(id);
+    if let Some(name) = call.text("replace") {
+        check_replacement(&reading.fleet, process, name)?;
+        // The old installation must never connect beside the new one. It is revoked only if signing works.
+        signing::authority_for(&call, &identity)
+            .await?
+            .sign(&identity, &[], &body.signing_request)
+            .map_err(signing::signing_error)?;
+        let revoke = revocations::command(
+            CertificateSubject::new(identity.role.as_str(), &identity.id),
+            None,
+        );
+        write.submit(&call.api, EndpointId::SYSTEM, "revoke certificates", revoke).await?;
+    }
     let (authority, address) =
         (signing::authority_for(&call, &identity).await?, signing::source_address(&call));
     let signed = authority.sign(&identity, address.as_deref().as_slice(), &body.signing_request);
@@ -180,15 +191,6 @@ async fn join(call: Call) -> Result<HttpResponse, Problem> {
         switch.len() <= others.len()
     });
     view.kernel_driver_clusters = suitable.map(|cluster| cluster.name.clone()).collect();
-    let mut write = WriteRequest::read(&call);
-    write.principal = Principal::Token(id);
-    if replaced.is_some() {
-        // The old installation must never connect beside the new one.
-        let Certificate { holder, issued_at } =
-            access::certificate(&signing::subject_of(&view.certificate)?);
-        let revoke = revocations::command(holder, Some(issued_at.0.saturating_sub(1)));
-        write.submit(&call.api, EndpointId::SYSTEM, "revoke certificates", revoke).await?;
-    }
     let spend = CommandBody::SpendToken { id };
     write.submit(&call.api, EndpointId::SYSTEM, "spend token", spend).await?;
     tracing::info!(token = %id, identity = view.identity, "a machine joined the cell");
@@ -218,13 +220,13 @@ async fn issue(call: Call) -> Result<HttpResponse, Problem> {
     signing::sign(&call, identity, earlier, signing_request).await
 }
 
-/// Returns the host whose identity a reinstalled machine takes.
-fn replaced_host(fleet: &Fleet, process: Joiner, name: &str) -> Result<Joiner, Problem> {
+/// Checks that a reinstalled machine may take the identity of a host.
+fn check_replacement(fleet: &Fleet, process: Joiner, name: &str) -> Result<(), Problem> {
     let host = super::lookup::host(fleet, name)?;
-    if ![Joiner::NewHost, Joiner::Host(host.id)].contains(&process) {
+    if process != Joiner::Host(host.id) {
         return Err(Problem::new(
             ProblemKind::Contradiction,
-            "replace: the token is for another machine",
+            "replace: the token is not for that host",
         ));
     }
     let may_run = |it: &Incident| {
@@ -239,7 +241,7 @@ fn replaced_host(fleet: &Fleet, process: Joiner, name: &str) -> Result<Joiner, P
         );
         return Err(Problem::new(ProblemKind::Conflict, detail));
     }
-    Ok(Joiner::Host(host.id))
+    Ok(())
 }
 
 /// Looks up the token `text` and checks that it is a join token.

@@ -105,7 +105,7 @@ pub(super) fn with_warning<T>(
             .is_ok_and(|id| members.contains(id) || members.removed.contains_key(&id)),
         "node" | "keeper" | "switch" => subject.id.parse().is_ok_and(|id| fleet.host(id).is_some()),
         "endpoint" => true,
-        _ if fleet.feature_level() < berth_model::FeatureLevel::SAFEGUARDS => true,
+
         _ => fleet.certificates_of(subject).next().is_some(),
     };
     let advice =

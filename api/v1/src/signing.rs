@@ -94,8 +94,7 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     view.has_key = authority.is_some();
     let is_voter = matches!(&call.caller.principal, Principal::Certificate(it)
         if it.holder.role == Role::Scheduler.as_str() && it.holder.id.parse().is_ok_and(|id| members.voters.contains(&id)));
-    let key =
-        authority.filter(|_| is_voter && view.shares_key != Some(false)).map(|it| it.export());
+    let key = authority.filter(|_| is_voter && view.shares_key == Some(true)).map(|it| it.export());
     if key.is_some() {
         tracing::info!(to = %call.caller.principal, "the CA's key was passed on");
     }
@@ -172,9 +171,11 @@ pub fn subject_of(certificate: &str) -> Result<Peer, Problem> {
 }
 
 async fn load(call: &Call) -> Result<Authority, Problem> {
-    let directory = call.api.authority.clone();
+    let (directory, tls) = (call.api.authority.clone(), call.api.tls.clone());
     let loaded = actix_web::web::block(move || {
-        directory.filter(|it| Authority::exists(it)).map(|it| Authority::load(&it))
+        directory
+            .filter(|it| Authority::exists(it))
+            .map(|it| Authority::load_current(&it, tls.authorities_pem()))
     });
     let loaded = loaded
         .await
@@ -208,6 +209,12 @@ pub fn signing_error(error: PkiError) -> Problem {
 
 /// Logs the cause for the operator. The client gets only an internal error.
 fn ca_unusable(error: PkiError) -> Problem {
+    if matches!(error, PkiError::Superseded(_)) {
+        return Problem::new(
+            ProblemKind::NotSupported,
+            "the CA is being rotated, and this scheduler has an old key",
+        );
+    }
     tracing::error!(error = &error as &dyn std::error::Error, "cannot use the CA");
     Problem::new(ProblemKind::Internal, "this scheduler cannot use its CA; see its log")
 }

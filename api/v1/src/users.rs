@@ -16,7 +16,7 @@ use berth_model::view::{
 };
 use berth_model::{Access, CommandBody, EndpointId, Grant};
 use berth_scheduler::Fleet;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 pub const HOLDER: Parameter = Parameter::query(
     "holder",
@@ -87,9 +87,18 @@ async fn remove(call: Call) -> Result<HttpResponse, Problem> {
     let mut view = RemovedUserView::default();
     (view.revoked, view.to_review) =
         credentials(&fleet, None).into_iter().partition(|it| it.holder.as_deref() == Some(name));
-    view.to_review.retain(|it| {
-        it.creator.as_deref() == Some(name) || it.holder.is_none() && it.role.is_some()
-    });
+    // The user may have created a credential for another name, and further ones with that.
+    let (mut names, mut count) = (BTreeSet::from([Some(name.to_owned())]), 0);
+    while std::mem::replace(&mut count, names.len()) < names.len() {
+        names.extend(Vec::from_iter(
+            view.to_review
+                .iter()
+                .filter(|it| names.contains(&it.creator))
+                .filter_map(|it| it.holder.clone().map(Some)),
+        ));
+    }
+    view.to_review
+        .retain(|it| names.contains(&it.creator) || it.holder.is_none() && it.role.is_some());
     if view.revoked.is_empty() && !write.has_done(&fleet, STEP) {
         return Err(Problem::not_found(format!(
             "`{name}` holds no valid credential that the cell knows; see `berth user list`. For a certificate that \

@@ -71,7 +71,7 @@ pub fn renew_here(
     authority: &Path,
     more_names: &[String],
 ) -> Result<()> {
-    let certificate = Authority::load(authority)?.renew_with_names(
+    let certificate = Authority::load_current(authority, tls.authorities_pem())?.renew_with_names(
         &tls.certificate(),
         &pki::request_for(&files.key)?,
         more_names,

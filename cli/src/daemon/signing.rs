@@ -6,7 +6,8 @@ use berth_cli_base::config::SchedulerConfig;
 use berth_client::Client;
 use berth_scheduler::Scheduler;
 use berth_wire::pki::{self, Authority};
-use berth_wire::tls::{Tls, read_peer};
+use berth_wire::tls::{Tls, TlsError, read_peer};
+use rustls::CertificateError::{ExpiredContext, NotValidYetContext};
 use std::time::Duration;
 
 const PERIOD: Duration = Duration::from_millis(500);
@@ -15,15 +16,26 @@ const RETRY: Duration = Duration::from_secs(5);
 /// Loads the scheduler's certificate, and first renews it if it has expired.
 pub fn load_certificate(config: &SchedulerConfig) -> Result<Tls> {
     let (files, directory) = (config.tls.files(), config.authority_path());
-    let has_expired = read_peer(&files.certificate)
-        .is_ok_and(|it| it.expires_at_ms < berth_cli_base::clock::wall().0);
-    if has_expired && Authority::exists(&directory) {
-        tracing::warn!("the certificate has expired; renewing it");
-        return Authority::load(&directory)?
-            .renew_file(&files)
-            .context("cannot renew the expired certificate");
+    let loaded = Tls::load(&files);
+    let is_out_of_date = matches!(
+        &loaded,
+        Err(TlsError::Untrusted {
+            source: rustls::Error::InvalidCertificate(
+                ExpiredContext { .. } | NotValidYetContext { .. }
+            ),
+            ..
+        })
+    );
+    // A time before the first issue shows that the clock is wrong, and not the certificate.
+    if is_out_of_date
+        && Authority::exists(&directory)
+        && read_peer(&files.certificate)?.issued_at_ms < berth_cli_base::clock::wall().0
+    {
+        tracing::warn!("the certificate is not valid now; renewing it");
+        let authority = Authority::load_current(&directory, &std::fs::read_to_string(&files.ca)?)?;
+        return authority.renew_file(&files).context("cannot renew the certificate");
     }
-    Tls::load(&files).context("cannot load the certificate")
+    loaded.context("cannot load the certificate")
 }
 
 /// Never returns.
@@ -43,7 +55,7 @@ async fn step(config: &SchedulerConfig, tls: &Tls, scheduler: &Scheduler) -> Res
     let (signing, directory) =
         (scheduler.watch().borrow().signing().cloned(), config.authority_path());
     if !Authority::exists(&directory) {
-        let is_wanted = signing.as_ref().map_or(config.join.is_some(), |it| it.shares_key);
+        let is_wanted = signing.as_ref().is_some_and(|it| it.shares_key);
         if !is_wanted || !scheduler.members().borrow().voters.contains(&config.replica) {
             return Ok(());
         }

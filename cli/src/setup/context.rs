@@ -128,6 +128,11 @@ pub async fn run(Verb::Create(create): Verb) -> Result<()> {
     create.layout.require_privileges()?;
     if let Some(file) = &create.file {
         let subject = create.user.as_deref().unwrap_or(&create.name);
+        if create.user.is_none() {
+            progress::line(&format!(
+                "warning: the holder is `{subject}`; pass --user, so that each person can be removed alone"
+            ));
+        }
         let archive = issue(&create, subject).await?.archive()?;
         write_private(file, &archive)
             .with_context(|| format!("cannot write {}", file.display()))?;
@@ -223,6 +228,14 @@ async fn issue(create: &Create, user: &str) -> Result<DockerContext> {
         (root::client(&scheduler)?, CertificateRequest { role, id: identity.id, signing_request });
     let (issued, cell) =
         tokio::join!(client.issue_certificate_with(&request, &options), client.signing());
+    let problem = issued
+        .as_ref()
+        .err()
+        .and_then(|it| it.problem())
+        .filter(|it| matches!(it.status, 404 | 409) && it.code != "not-supported");
+    if let Some(problem) = problem {
+        anyhow::bail!("no certificate was issued: {}", problem.detail);
+    }
     let certificate = issued.map(|it| it.certificate).unwrap_or_else(|error| {
         progress::line(&format!(
             "signed without the cell, which lists the certificate at its first use: {error}"

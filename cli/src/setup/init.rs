@@ -25,6 +25,7 @@ use berth_wire::tls::{self, Identity};
 
 /// Maximum number of hosts that can join with the printed token.
 const HOSTS_PER_TOKEN: u32 = 100;
+const LOST_HOSTS_MAX: usize = 10;
 /// A longer wait prints its reason.
 const QUIET_TIME: std::time::Duration = std::time::Duration::from_secs(10);
 
@@ -115,7 +116,10 @@ pub async fn run(arguments: Arguments) -> Result<()> {
             "warning: volumes need a store; run `berth init` again: {error:#}"
         ));
     }
-    if arguments.dns_name.is_some() {
+    // An existing scheduler gets the CA's key only at an admin's request.
+    let is_new =
+        client.replicas().await?.items.len() == 1 && client.signing().await?.shares_key.is_none();
+    if is_new || arguments.dns_name.is_some() {
         sharing::share(&client, arguments.dns_name.clone()).await?;
     }
     context::for_operator(layout).await;
@@ -288,6 +292,15 @@ async fn print_join_commands(client: &Client, scheduler: &SchedulerConfig) -> Re
             &format!(" --scheduler{flag}"),
         )
         .await?;
+    }
+    let all = pages::all(async |query| client.hosts(&query).await).await?;
+    for host in all.iter().filter(|it| it.state != "connected").take(LOST_HOSTS_MAX) {
+        text += &format!(
+            "\nIf host {} is lost, run this on its replacement, with its other options:\n\n",
+            host.name
+        );
+        let grant = GrantView::JoinNode { host: Some(host.id.clone()), uses: 1 };
+        text += &command(&host.id, grant, &format!(" --replace --name {}", host.name)).await?;
     }
     text += "\nKeep a copy of /etc/berth/pki and /etc/berth/secret-keys outside the cell. A restore needs them.\n";
     output::text(&text)

@@ -10,7 +10,7 @@ use crate::daemon::founding;
 use crate::verbs::auth::secret::Secret;
 use crate::verbs::output;
 use anyhow::{Context, Result, bail, ensure};
-use berth_cli_base::config::{self, NodeConfig, Role, SchedulerConfig};
+use berth_cli_base::config::{self, NodeConfig, Role};
 use berth_cli_base::files::replace_file;
 use berth_cli_base::{clock, progress};
 use berth_client::view::{JoinCheckView, JoinRequest, JoinedView, MemberRole, ReplicaRequest};
@@ -145,13 +145,17 @@ async fn set_up(arguments: &Arguments, at: &str, token: &JoinToken) -> Result<()
         plan.placeholder_host()?
     };
     let roles: Vec<Role> = planned.iter().map(|(role, _)| *role).collect();
-    if config_file.exists() && !arguments.no_start {
-        // The services of an earlier attempt hold the ports. After `--no-start`, they have no units yet.
-        let _ = systemd::control(&["stop"], &roles);
+    // The services of an earlier attempt hold the ports. After `--no-start`, they have no units yet.
+    let has_stopped =
+        config_file.exists() && !arguments.no_start && systemd::control(&["stop"], &roles).is_ok();
+    if let Err(error) = init::prepare(&plan, &planned, arguments.ignore_checks).await {
+        if has_stopped {
+            systemd::start(layout, &roles)?;
+        }
+        return Err(error);
     }
-    init::prepare(&plan, &planned, arguments.ignore_checks).await?;
 
-    let lost_host = known.host.as_ref().and(arguments.replace).map(|_| plan.name.as_str());
+    let lost_host = arguments.replace.filter(|_| !arguments.scheduler).map(|_| plan.name.as_str());
     let joined: JoinedView = match saved_response {
         Some(joined) => joined,
         None => request_certificate(&client, token, &layout.etc(), lost_host).await?.2,
@@ -201,12 +205,18 @@ fn check(
 ) -> Result<Option<u64>> {
     check_role(arguments, cell.replica.is_some())?;
     if !arguments.scheduler {
-        return check_host(arguments, plan, cell, is_resumed).map(|()| None);
+        return check_host(arguments, plan, cell).map(|()| None);
     }
     if let Some(own) = cell.replicas.iter().find(|it| Some(it.id) == cell.replica) {
         ensure!(
             is_resumed,
             "the cell has a scheduler {}; `berth init` on a scheduler prints a new token",
+            own.id
+        );
+        ensure!(
+            own.address == plan.at(RAFT).to_string(),
+            "this scheduler has begun to join at {}; run `berth replica remove {}` first",
+            own.address,
             own.id
         );
         return Ok(own.replaces);
@@ -226,23 +236,29 @@ fn check(
         arguments.replace.is_none() || cell.replicas.iter().any(|it| Some(it.id) == old),
         "pass --replace=NUMBER with a scheduler that `berth replica list` shows"
     );
+    let is_running = cell.replicas.iter().any(|it| Some(it.id) == old && it.running != Some(false));
+    ensure!(
+        !is_running,
+        "that scheduler is running; stop it first, or join without --replace and then remove it"
+    );
     Ok(old)
 }
 
-fn check_host(
-    arguments: &Arguments,
-    plan: &mut Plan,
-    cell: &JoinCheckView,
-    is_resumed: bool,
-) -> Result<()> {
+fn check_host(arguments: &Arguments, plan: &mut Plan, cell: &JoinCheckView) -> Result<()> {
     ensure!(
         arguments.replace.flatten().is_none(),
         "a host replaces the host of its --name; pass --replace without a number"
     );
+    ensure!(
+        arguments.replace.is_none() || cell.host.is_some(),
+        "the cell has no host {} to replace; pass its --name",
+        plan.name
+    );
     if let Some(host) = &cell.host {
         ensure!(
-            host.is_own || arguments.replace.is_some() && !is_resumed,
-            "the cell has a host {}; choose another --name, or pass --replace if this machine is its reinstallation",
+            host.is_own,
+            "the cell has a host {}; choose another --name. If that host is lost, `berth init` on a scheduler \
+             prints a command with --replace and a token for it",
             plan.name
         );
         plan.options.cluster.get_or_insert_with(|| host.cluster.clone());
@@ -322,16 +338,16 @@ async fn start_scheduler(
         return output::line(&format!("\nThen run as an admin: {command}"));
     }
     systemd::start(layout, &[Role::Scheduler])?;
-    // The scheduler that has issued the certificate may be the replaced one.
-    let config: SchedulerConfig = config::load(&layout.config(Role::Scheduler), &[])?;
-    let urls =
-        Vec::from_iter(client.each().map(|(url, _)| url.to_owned()).chain([root::url(&config)]));
-    let client = &Client::new(&urls, Some(&Tls::load(&config.tls.files())?))?;
     add_replica(client, &replica, replaced)
         .await
         .with_context(|| format!("an admin can finish this with `{command}`"))?;
+    if let Some(old) = replaced {
+        progress::line(&format!(
+            "revoke the old certificate with `berth ca revoke --role scheduler --id {old}`"
+        ));
+    }
     let has_key = || async { root::scheduler(layout).map_err(|it| it.to_string()) };
-    let is_shared = client.signing().await.is_ok_and(|it| it.shares_key != Some(false));
+    let is_shared = client.signing().await.is_ok_and(|it| it.shares_key == Some(true));
     match clock::wait_until(if is_shared { KEY_TIMEOUT } else { Duration::ZERO }, has_key).await {
         Ok(_) => context::for_operator(layout).await,
         Err(reason) => progress::line(&format!("warning: {reason}")),

@@ -6,11 +6,11 @@ use crate::daemon::{peer_addresses, renewal};
 use crate::doctor::Machine;
 use crate::verbs::output;
 use anyhow::{Context, Result, ensure};
-use berth_cli_base::config::{NodeConfig, Role, SchedulerConfig, names};
+use berth_cli_base::config::{Role, SchedulerConfig, names};
 use berth_cli_base::progress;
 use berth_client::Client;
 use berth_node::session::SCHEDULERS;
-use berth_wire::tls::Tls;
+use berth_wire::tls::{Tls, TlsFiles};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use toml_edit::visit_mut::VisitMut;
@@ -69,6 +69,11 @@ pub async fn run(Arguments { changes, no_start, layout }: Arguments) -> Result<(
     let moves: Option<_> = changes.iter().map(|(old, new)| Some((old.or(only)?, *new))).collect();
     let moves = Moves(moves.context("this machine uses several addresses; pass OLD=NEW")?);
     ensure!(moves.0.len() == changes.len(), "an old address is given twice");
+    // Repeating the command must change nothing more.
+    ensure!(
+        moves.0.iter().all(|(old, new)| old == new || !moves.0.contains_key(new)),
+        "an address is both old and new; change them in separate steps"
+    );
     let mut edit = Edit::prepare(&layout, |_, file| {
         moves.change(file);
         Ok(())
@@ -99,17 +104,24 @@ pub async fn run(Arguments { changes, no_start, layout }: Arguments) -> Result<(
     let committed = moves.commit(&mut edit);
     systemd::control(&["enable", "--now", "berth.target"], &roles).and(committed)?;
     if let Some(scheduler) = &edit.after.scheduler {
-        await_scheduler(scheduler).await?;
+        let urls = await_scheduler(scheduler).await?;
+        if root::scheduler(&layout).is_err() {
+            certify(Role::Scheduler, &scheduler.tls.files(), scheduler.docker.listen.ip(), &urls)
+                .await;
+            await_scheduler(scheduler).await?;
+        }
         context::for_operator(&layout).await;
         progress::line("update the DNS records and the Docker contexts that have the old address");
     }
     if let Some(node) = &edit.after.node {
         membership::await_node(node, &[]).await?;
-        if let Err(error) = certify_node(node).await {
-            progress::line(&format!(
-                "warning: Prometheus will refuse this node's certificate; replace it with `berth ca issue`: {error:#}"
-            ));
-        }
+        certify(
+            Role::Node,
+            &node.tls.files(),
+            node.metrics_listen.ip(),
+            &renewal::schedulers_of_node(node),
+        )
+        .await;
     }
     output::line(&format!(
         "this machine is in the cell at {}",
@@ -131,25 +143,33 @@ fn own_addresses(machine: &Machine) -> BTreeSet<IpAddr> {
         .collect()
 }
 
-async fn await_scheduler(config: &SchedulerConfig) -> Result<()> {
+async fn await_scheduler(config: &SchedulerConfig) -> Result<Vec<String>> {
     let client = Client::new(&[root::url(config)], Some(&Tls::load(&config.tls.files())?))?;
     let advice = "most schedulers must be running this release, and no `raft.peers` may have the old address";
     init::wait("the scheduler", Role::Scheduler, async || {
-        client.signing().await.map(drop).context(advice)
+        client.signing().await.map(|it| it.api).context(advice)
     })
     .await
 }
 
-async fn certify_node(node: &NodeConfig) -> Result<()> {
-    let (files, ip) = (node.tls.files(), node.metrics_listen.ip());
-    let tls = Tls::load(&files)?;
-    let is_named = || berth_wire::pki::names_in(&tls.certificate()).contains(&ip.to_string());
-    if ip.is_loopback() || ip.is_unspecified() || is_named() {
-        return Ok(());
+/// Has a scheduler add `ip` to the certificate. The cell itself works without it.
+async fn certify(role: Role, files: &TlsFiles, ip: IpAddr, urls: &[String]) {
+    let renewed = async {
+        let tls = Tls::load(files)?;
+        let is_named = || berth_wire::pki::names_in(&tls.certificate()).contains(&ip.to_string());
+        if ip.is_loopback() || ip.is_unspecified() || is_named() {
+            return Ok(());
+        }
+        renewal::renew_at(&tls, files, urls, true).await?;
+        ensure!(is_named(), "this machine's connections do not come from {ip}");
+        systemd::control(&["restart"], &[role])
+    };
+    if let Err(error) = renewed.await {
+        progress::line(&format!(
+            "warning: Docker and Prometheus refuse the {role} until it has a certificate from \
+             `berth ca issue --name {ip}`: {error:#}"
+        ));
     }
-    renewal::renew_at(&tls, &files, &renewal::schedulers_of_node(node), true).await?;
-    ensure!(is_named(), "this machine's connections do not come from {ip}");
-    systemd::control(&["restart"], &[Role::Node])
 }
 
 impl Moves {

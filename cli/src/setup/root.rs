@@ -5,7 +5,7 @@ use anyhow::{Result, ensure};
 use berth_cli_base::clock;
 use berth_cli_base::config::{self, Role, SchedulerConfig};
 use berth_client::Client;
-use berth_wire::pki::Authority;
+use berth_wire::pki::{Authority, UNREVOKED_MS};
 use berth_wire::tls::{self, Identity, Tls};
 
 const LIFETIME_MS: u64 = 12 * 3_600_000;
@@ -32,9 +32,9 @@ pub fn url(scheduler: &SchedulerConfig) -> String {
 
 pub fn client(scheduler: &SchedulerConfig) -> Result<Client> {
     let (directory, now) = (scheduler.authority_path(), clock::wall().0);
-    // The late time of issue passes a revocation by a clock that was ahead.
+
     let authority =
-        Authority::load(&directory)?.issuing_for(0).as_of(now + LIFETIME_MS, now + LIFETIME_MS);
+        Authority::load(&directory)?.issuing_for(0).as_of(now + LIFETIME_MS, UNREVOKED_MS);
     let name = std::env::var("SUDO_USER")
         .map_or_else(|_| "root".to_owned(), |it| context::holder_name(&it));
     // /dev/shm has room even if the disk is full.

@@ -5,7 +5,9 @@ use super::output::Format;
 use super::profile::Profile;
 use crate::setup::{Layout, root};
 use anyhow::{Context, Result, bail};
+use berth_cli_base::{clock, progress};
 use berth_client::{Client, Security};
+use berth_model::self_check::EXPIRY_WARNING_MS;
 use berth_wire::tls::{Tls, TlsFiles, Trust};
 use std::path::PathBuf;
 
@@ -91,6 +93,13 @@ impl Connection {
                 let tls = Tls::load(&files).context(
                     "cannot load the certificate (`berth context create` issues a new one)",
                 )?;
+                let is_lasting =
+                    tls.expires_at_ms().saturating_sub(tls.issued_at_ms()) > 2 * EXPIRY_WARNING_MS;
+                if let Some(days) = tls.days_to_renew(clock::wall().0).filter(|_| is_lasting) {
+                    progress::line(&format!(
+                        "warning: your certificate expires in {days} days; see `berth context create`"
+                    ));
+                }
                 Client::with(&self.api, Security::Certificate(&tls))?
             }
             (Some(ca), None, None) => {

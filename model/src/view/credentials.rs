@@ -56,7 +56,7 @@ pub struct WithWarning<T> {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[non_exhaustive]
 pub struct SigningView {
-    /// Absent until it is set. A scheduler then gets the CA's key only if it has `join.authority`.
+    /// Whether schedulers pass the CA's key to each other. Absent until it is set, which means no.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shares_key: Option<bool>,
     /// A DNS name for all schedulers.

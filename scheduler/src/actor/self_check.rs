@@ -117,7 +117,9 @@ impl SelfCheck {
             (self.disk.low.get() > 0, SchedulerProblem::DiskLow),
             (self.has_local_backups, SchedulerProblem::BackupsLocal),
             (
-                self.authority.as_ref().is_some_and(|it| !Authority::exists(it)),
+                self.authority.as_ref().is_some_and(|it| {
+                    Authority::load_current(it, self.tls.authorities_pem()).is_err()
+                }),
                 SchedulerProblem::NoAuthorityKey,
             ),
             (

@@ -40,6 +40,9 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 const AUTHORITY_DAYS: u32 = 3650;
 /// Default and maximum validity of an issued certificate, in days.
 pub const ISSUED_DAYS: u32 = 825;
+/// The time of issue of a brief certificate that the holder of the CA's key signs for one command. The cell does not list
+/// it, and no revocation reaches it.
+pub const UNREVOKED_MS: u64 = 1 << 52;
 
 /// An error from a CA operation.
 #[derive(Debug, thiserror::Error)]
@@ -79,6 +82,10 @@ pub enum PkiError {
     NotRotating(PathBuf),
     #[error("the rotation of the certificate authority in {0} was interrupted; begin it again")]
     CutOff(PathBuf),
+    #[error(
+        "{0} is not the key of the newest trusted CA; finish the rotation, and delete an old key"
+    )]
+    Superseded(PathBuf),
     #[error("cannot read the certificate to renew")]
     NotRenewable,
     #[error("cannot get random numbers from the operating system")]
@@ -177,6 +184,14 @@ impl Authority {
     #[must_use]
     pub fn for_holder(self, holder: Option<&str>) -> Self {
         Self { holder: holder.map(str::to_owned), ..self }
+    }
+
+    /// Like [`Self::load`], but fails if a rotation elsewhere has added a newer CA to `trusted_pem`.
+    pub fn load_current(dir: &Path, trusted_pem: &str) -> Result<Self, PkiError> {
+        let (own, trusted) = (Self::load(dir)?, certificates(trusted_pem));
+        let is_current =
+            trusted.last().is_some_and(|newest| own.trusted_pem.contains(newest.trim()));
+        if is_current { Ok(own) } else { Err(PkiError::Superseded(dir.join(KEY_FILE))) }
     }
 
     /// Whether `dir` has the key of a CA.

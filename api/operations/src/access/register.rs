@@ -5,11 +5,10 @@ use berth_model::auth::credentials::{CERTIFICATES_MAX, CertificateRecord, Creden
 use berth_model::command::Principal;
 use berth_model::{CommandBody, EndpointId, FeatureLevel, RequestId, Timestamp};
 use berth_scheduler::{Fleet, Request, Scheduler};
+use berth_wire::pki::UNREVOKED_MS;
 use berth_wire::tls::{Peer, Role};
 use std::time::Duration;
 
-/// Root on a scheduler signs a shorter certificate for each command.
-const LIFETIME_MIN_MS: u64 = 23 * 3_600_000;
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the command that lists the certificate, unless it is listed or is not to be listed.
@@ -19,7 +18,7 @@ pub fn recording(fleet: &Fleet, peer: &Peer, creator: Option<String>) -> Option<
     let is_wanted = known.is_none_or(|it| it.expires_at < expires_at)
         && fleet.feature_level() >= FeatureLevel::SAFEGUARDS
         && [Role::Client, Role::Endpoint, Role::Monitor].contains(&peer.identity.role)
-        && peer.expires_at_ms.abs_diff(peer.issued_at_ms) >= LIFETIME_MIN_MS;
+        && peer.issued_at_ms != UNREVOKED_MS;
     let record = CertificateRecord { creator, expires_at };
     is_wanted.then(|| {
         CommandBody::Credential(Box::new(CredentialCommand::RecordCertificate {

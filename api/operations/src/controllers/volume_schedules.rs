@@ -167,7 +167,9 @@ fn due_since(volume: &Volume, name: &str, schedule: &VolumeSchedule, now: Timest
             times.filter(|at| at.0 <= now.0.saturating_add(MINUTE_MS)).max()
         }
     };
-    newest.map_or(volume.meta.created_at, |at| Timestamp(at.0.saturating_add(every_ms(schedule))))
+    newest.map_or(volume.meta.created_at.min(now), |at| {
+        Timestamp(at.0.saturating_add(every_ms(schedule)))
+    })
 }
 
 fn time_in(name: &str) -> Option<Timestamp> {

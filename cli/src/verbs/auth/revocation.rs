@@ -48,7 +48,7 @@ pub async fn run(verb: Verb) -> Result<()> {
             let issued_until_ms =
                 keep.map(|file| cutoff_before_certificate(&file, role, &id)).transpose()?;
             let client = connection.client()?;
-            let (user, known) = (id.clone(), client.credentials().await.unwrap_or_default().items);
+            let (user, known) = (id.clone(), client.credentials().await.map(|it| it.items));
             let (subject, revoked) = (
                 format!("{} {id}", role.role()),
                 match certified_role(role) {
@@ -64,13 +64,14 @@ pub async fn run(verb: Verb) -> Result<()> {
             );
             let (until, view) = with_host_reasons(revoked).context("nothing was revoked")?;
             if let Some(warning) = view["warning"].as_str() {
-                // The cell forgets a deleted host, so only an unknown client is an error.
-                ensure!(role != RoleName::Client, "{warning}");
+                // The cell forgets a deleted host, and lists no certificates until its upgrade is complete.
+                ensure!(role != RoleName::Client || known.is_err(), "{warning}");
                 progress::line(&format!("warning: {warning}"));
             }
             if role == RoleName::Client
                 && known
                     .iter()
+                    .flatten()
                     .any(|it| it.kind != "certificate" && it.holder.as_ref() == Some(&user))
             {
                 progress::line(&format!(

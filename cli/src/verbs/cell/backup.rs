@@ -55,7 +55,11 @@ pub async fn backup(arguments: BackupArguments) -> Result<()> {
 /// Reads and validates a complete backup file. Errors name the file.
 pub fn read(file: &Path) -> Result<Backup> {
     let opened = File::open(file).with_context(|| format!("cannot open {}", file.display()))?;
-    backup::read(BufReader::new(opened))
+    backup::read(BufReader::new(opened)).inspect(|it| {
+        if it.header.time.0 > berth_cli_base::clock::wall().0 + berth_model::self_check::CLOCK_TOLERANCE_MS {
+            berth_cli_base::progress::line("warning: this backup is dated in the future; one with a higher index in its name may be newer");
+        }
+    })
         .with_context(|| format!("{} is not a usable backup", file.display()))
 }
 

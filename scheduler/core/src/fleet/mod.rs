@@ -240,6 +240,7 @@ impl Fleet {
     /// objects and queues the restarts whose delay has passed.
     fn advance(&mut self, index: u64, time: Timestamp) {
         self.index = self.index.max(index);
+        self.note_jump(time);
         self.time = self.time.max(time);
         self.keys.expire(self.time);
         self.departed.expire(self.time);

@@ -4,19 +4,28 @@
 //! remaining length. No revocation shrinks, and the start of a running volume job stays, because it identifies the job.
 
 use super::{ApplyContext, Fleet, hash};
+use berth_model::self_check::{CLOCK_TOLERANCE_MS, ClockJump};
 use berth_model::system_vm::{IN_USE_LABEL, LEASE_MS};
 use berth_model::{ContainerVm, HostState, Record, Setting, Timestamp, VmState};
 use std::sync::Arc;
+
+const JUMP_MIN_MS: u64 = 2 * 3_600_000;
 
 #[derive(Clone, Copy)]
 struct Rewind {
     from: Timestamp,
     to: Timestamp,
+    /// Otherwise the clock may be behind now, so the ages and lifetimes of objects stay as they are.
+    undoes_jump: bool,
 }
 
 impl Rewind {
     fn event(self, at: &mut Timestamp) {
         *at = self.to.min(*at);
+    }
+
+    fn creation(self, at: &mut Timestamp) {
+        self.lifetime(at, &mut None);
     }
 
     fn deadline(self, at: &mut Timestamp) {
@@ -25,7 +34,7 @@ impl Rewind {
 
     /// The lifetime of an object from before the jump is correct already.
     fn lifetime(self, created_at: &mut Timestamp, expires_at: &mut Option<Timestamp>) {
-        if *created_at > self.to {
+        if self.undoes_jump && *created_at > self.to {
             *created_at = self.to;
             expires_at.iter_mut().for_each(|it| self.deadline(it));
         }
@@ -48,7 +57,11 @@ fn changed<'a, T: Clone + PartialEq + 'a>(
 impl Fleet {
     /// Like [`Self::apply`], this is deterministic, and every replica calls it at the same index.
     pub fn rewind(&mut self, index: u64, to: Timestamp) {
-        let rewind = Rewind { from: self.time, to: to.min(self.time) };
+        let jump = self.extension(&Record::Cell).clock_jump();
+        let undoes_jump =
+            (jump.from.0.saturating_sub(CLOCK_TOLERANCE_MS)..jump.to.0).contains(&to.0);
+        let rewind = Rewind { from: self.time, to: to.min(self.time), undoes_jump };
+        self.put_jump(ClockJump { reached: jump.reached.max(self.time), ..ClockJump::default() });
         (self.index, self.time) = (self.index.max(index), rewind.to);
         let at = self.at_present();
         self.rewind_workloads(at, rewind);
@@ -66,8 +79,27 @@ impl Fleet {
         for (id, record) in self.departed.clone().iter().filter(|(_, it)| it.at > rewind.to) {
             self.departed.add(*id, super::Departed { at: rewind.to, ..record.clone() });
         }
-        if self.extension(&Record::Cell).recovered_from() > Some(rewind.to) {
+        if undoes_jump && self.extension(&Record::Cell).recovered_from() > Some(rewind.to) {
             self.change_extension(at, Record::Cell, |it| it.set(Setting::RecoveredFrom(rewind.to)));
+        }
+    }
+
+    /// Call this before the time advances to `to`. A jump is remembered for as long as it was wide.
+    pub(super) fn note_jump(&mut self, to: Timestamp) {
+        let step_ms = to.0.saturating_sub(self.time.0);
+        if step_ms >= JUMP_MIN_MS {
+            let last = self.extension(&Record::Cell).clock_jump();
+            if to.0.saturating_sub(last.to.0) > last.to.0.saturating_sub(last.from.0) {
+                self.put_jump(ClockJump { from: self.time, to, ..last });
+            }
+        }
+    }
+
+    fn put_jump(&mut self, jump: ClockJump) {
+        if self.has_safeguards() {
+            self.change_extension(self.at_present(), Record::Cell, |it| {
+                it.set(Setting::ClockJump(jump))
+            });
         }
     }
 
@@ -86,7 +118,7 @@ impl Fleet {
             self.change_reservation(at, held.id, |it| it.expires_at = held.expires_at);
         }
         for service in changed(self.services.values().map(AsRef::as_ref), |it| {
-            rewind.event(&mut it.meta.created_at);
+            rewind.creation(&mut it.meta.created_at);
             rewind.event(&mut it.updated_at);
             it.rollout.iter_mut().for_each(|it| rewind.event(&mut it.started_at));
         }) {
@@ -119,12 +151,10 @@ impl Fleet {
 
     fn rewind_volumes(&mut self, at: ApplyContext, rewind: Rewind) {
         for volume in changed(self.volumes(), |it| {
+            rewind.creation(&mut it.meta.created_at);
             let is_idle = it.work().is_none();
             let ended = it.job.iter_mut().filter(|_| is_idle).map(|it| &mut it.since);
-            ended
-                .chain(it.backups.values_mut())
-                .chain([&mut it.meta.created_at])
-                .for_each(|it| rewind.event(it));
+            ended.chain(it.backups.values_mut()).for_each(|it| rewind.event(it));
         }) {
             self.change_volume(at, volume.id, |it| *it = volume);
         }
@@ -138,7 +168,7 @@ impl Fleet {
 }
 
 fn rewind_vm(vm: &mut ContainerVm, rewind: Rewind) {
-    rewind.event(&mut vm.meta.created_at);
+    rewind.creation(&mut vm.meta.created_at);
     vm.restarts.due.iter_mut().for_each(|it| rewind.deadline(it));
     if let Some(mut task) = vm.task().copied() {
         task.ready_at.iter_mut().for_each(|it| rewind.event(it));

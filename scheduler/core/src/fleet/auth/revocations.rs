@@ -73,7 +73,15 @@ impl Fleet {
 
     /// A time of issue that covers all known certificates of the subject, whichever clock has dated them.
     fn last_issue(&self, subject: &CertificateSubject) -> Timestamp {
-        self.certificates_of(subject).map(|(it, _)| it.issued_at).fold(self.time, Timestamp::max)
+        // The certificates of nodes are not listed. One that follows a revocation is dated just after it.
+        let unlisted = (subject.role == "node" && self.has_safeguards()).then(|| {
+            let after = self.revoked_until(subject).map_or(0, |at| at.0.saturating_add(1));
+            self.extension(&berth_model::Record::Cell).clock_jump().reached.max(Timestamp(after))
+        });
+        self.certificates_of(subject)
+            .map(|(it, _)| it.issued_at)
+            .chain(unlisted)
+            .fold(self.time, Timestamp::max)
     }
 
     /// Revokes the certificates of `holder` that were issued up to `until` (default: now).

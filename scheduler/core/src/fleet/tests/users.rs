@@ -78,3 +78,19 @@ fn rewind_returns_expired_tokens_shortens_new_ones_and_keeps_revocations() {
         Some(Timestamp(now + 5000))
     );
 }
+
+#[test]
+fn clock_that_is_behind_shortens_no_token_and_ages_no_container() {
+    let mut cell = Cell::mobile(1);
+    let past = Timestamp(cell.time);
+    for n in 1..=9 {
+        cell.time += 3_600_000;
+        apply(&mut cell, token_of(&format!("user{n}"), n, Some(YEAR_MS)));
+    }
+    cell.create(9, 100, demand());
+    let before = cell.fleet.clone();
+    cell.fleet.rewind(cell.index + 1, past);
+    assert!(
+        cell.fleet.tokens().eq(before.tokens()) && cell.fleet.containers().eq(before.containers())
+    );
+}

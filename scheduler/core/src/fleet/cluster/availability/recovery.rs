@@ -252,6 +252,11 @@ impl Fleet {
             // Cap `started_at` at the fleet's time, because it comes from the host's clock, which
             // may be ahead.
             Readiness::Started { seconds } => {
+                let is_misdated = self.has_safeguards()
+                    && self.host(host).is_some_and(|it| {
+                        it.facts.labels.contains_key(berth_model::self_check::CLOCK_LABEL)
+                    });
+                let started_at = if is_misdated { self.time } else { started_at };
                 Some(Timestamp(started_at.min(self.time).0 + u64::from(seconds) * 1000))
             }
         }

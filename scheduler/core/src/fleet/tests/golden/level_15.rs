@@ -118,7 +118,15 @@ fn encodings_for_credentials_are_stable() {
     let record = CertificateRecord { creator: Some(text()), expires_at: Timestamp(2) };
     let signing = Signing { shares_key: true, dns_name: Some(text()) };
     let listed = std::sync::Arc::new([((holder.clone(), Timestamp(1)), record.clone())].into());
-    let settings = [Setting::Certificates(listed), Setting::Signing(signing.clone())];
+    let settings = [
+        Setting::Certificates(listed),
+        Setting::Signing(signing.clone()),
+        Setting::ClockJump(berth_model::self_check::ClockJump {
+            from: Timestamp(3),
+            to: Timestamp(4),
+            reached: Timestamp(5),
+        }),
+    ];
     let commands = [
         super::super::users::token_of("c", 1, None),
         RecordCertificate { certificate: Certificate { holder, issued_at: Timestamp(1) }, record },
