@@ -109,7 +109,7 @@ pub static SHARES: [Share; 12] = [
     },
     Share {
         name: "installed",
-        minutes: 10,
+        minutes: 6,
         parts: &[tests("installed", "", Tests::Listed(INSTALLED))],
         covers: "cli/src/setup/ cli/src/daemon/ auth/ pki/ clock signing join",
         required_by: "",

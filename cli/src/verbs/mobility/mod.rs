@@ -167,7 +167,7 @@ pub async fn migrate(arguments: Arguments) -> Result<()> {
                 "the migration has ended",
                 running,
                 false,
-                berth_cli_base::clock::now(),
+                berth_cli_base::clock::now() + std::time::Duration::from_secs(150),
             )
             .await
         }
