@@ -124,8 +124,9 @@ impl VolumeJobRunner<'_> {
         }
         let (backups, endpoint) =
             (self.context.backups.mounted(store).await?, self.volume.endpoint());
-        let since = self.volume.job.as_ref().map_or(Timestamp(0), |job| job.since);
-        self.client.until_disconnected(backups.remove(endpoint, backup, since)).await?;
+        self.client
+            .until_disconnected(backups.remove(endpoint, backup, Timestamp(u64::MAX)))
+            .await?;
         Ok(String::new())
     }
 }

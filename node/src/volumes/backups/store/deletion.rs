@@ -17,6 +17,8 @@ use std::sync::atomic::Ordering;
 
 /// Maximum number of manual backups per endpoint in one store. Schedules have their own limits.
 pub const BY_HAND_MAX: usize = 256;
+/// An empty object that dates the deletion of a folder's last backup until its chunks are gone.
+const DELETING: &str = "deleting";
 
 impl BackupStore {
     /// Fails if the endpoint has reached its limit of manual backups. Backups that are still in
@@ -33,7 +35,8 @@ impl BackupStore {
         ))
     }
 
-    /// Deletes the backup `volume/name`, and the chunks that no other backup needs.
+    /// Deletes the backup `volume/name`, and the chunks that no other backup needs. Chunks from
+    /// `since` or later, by the store's clock, are kept.
     pub async fn remove(
         &self,
         endpoint: EndpointId,
@@ -56,7 +59,6 @@ impl BackupStore {
         volume: &Volume,
         name: &str,
         older: u16,
-        since: Timestamp,
     ) -> Result<(), String> {
         let mut own = 0;
         let is_surplus = |other: &str, manifest: &BackupManifest| {
@@ -67,13 +69,13 @@ impl BackupStore {
             }
             false
         };
-        self.clear(folder, since, is_surplus).await.map(drop)
+        self.clear(folder, Timestamp(u64::MAX), is_surplus).await.map(drop)
     }
 
     /// Calls `is_surplus` for each backup, newest first, and deletes the backups that it selects.
-    /// Then deletes the chunks that no backup refers to. Chunks written after `since` are kept,
-    /// because they may belong to a backup that has no manifest yet. Returns the number of deleted
-    /// backups.
+    /// Then deletes the chunks that no backup refers to. Chunks newer than every manifest are
+    /// kept: if this job was delayed and replaced, they may belong to a backup in progress. Returns
+    /// the number of deleted backups.
     async fn clear(
         &self,
         folder: &Path,
@@ -82,9 +84,10 @@ impl BackupStore {
     ) -> Result<usize, String> {
         let ChunkListing { chunks: mut unreferenced, marked } = self.chunks(folder).await?;
         unreferenced.retain(|_, modified| *modified < since);
-        let mut surplus = Vec::new();
+        let (newest, mut is_marked) = self.newest_record(folder).await?;
+        let (names, mut surplus) = (self.names(folder).await?, Vec::new());
         // Names end in a timestamp, so reverse order is newest first.
-        for name in self.names(folder).await?.iter().rev() {
+        for name in names.iter().rev() {
             let Some(manifest) = self.read_manifest(folder, name).await? else { continue };
             if is_surplus(name, &manifest) {
                 surplus.push(manifest_path(folder, name));
@@ -94,7 +97,13 @@ impl BackupStore {
                 unreferenced.remove(digest);
             }
         }
-        let count = surplus.len();
+        let (count, deleting) = (surplus.len(), folder.clone().join(DELETING));
+        if count > 0 && count == names.len() {
+            // A full store must still allow the deletion.
+            is_marked |= self.put(&deleting, Vec::new()).await.is_ok();
+        } else {
+            unreferenced.retain(|_, modified| Some(*modified) <= newest);
+        }
         self.delete(surplus).await?;
         self.delete(unreferenced.keys().map(|digest| chunk_path(folder, *digest)).collect())
             .await?;
@@ -102,7 +111,25 @@ impl BackupStore {
         // never leaves a corrupt chunk unmarked.
         let markers = marked.into_iter().filter(|digest| unreferenced.contains_key(digest));
         self.delete(markers.map(|digest| marker_path(folder, digest)).collect()).await?;
+        if is_marked {
+            self.delete(vec![deleting]).await?;
+        }
         Ok(count)
+    }
+
+    /// Returns the store's own time of the newest manifest or [`DELETING`], and whether the latter exists.
+    async fn newest_record(&self, folder: &Path) -> Result<(Option<Timestamp>, bool), String> {
+        let listed = self.objects.list_with_delimiter(Some(folder)).await;
+        let (mut newest, mut is_marked) = (None, false);
+        for object in listed.map_err(|error| self.describe_error(&error))?.objects {
+            let is_marker = object.location.filename() == Some(DELETING);
+            is_marked |= is_marker;
+            if is_marker || object.location.extension() == Some("json") {
+                let modified = u64::try_from(object.last_modified.timestamp_millis());
+                newest = newest.max(modified.ok().map(Timestamp));
+            }
+        }
+        Ok((newest, is_marked))
     }
 
     /// Deletes the objects. A missing object is not an error.

@@ -60,8 +60,8 @@ impl BackupStore {
             if let Err(error) = self.delete(markers).await {
                 warnings.push(format!("repaired chunks are still marked as corrupt: {error}"));
             }
-            if let (Some(older), Some(job)) = (keep.checked_sub(1), &volume.job)
-                && let Err(error) = self.retain(&folder, volume, name, older, job.since).await
+            if let (Some(older), Some(_)) = (keep.checked_sub(1), &volume.job)
+                && let Err(error) = self.retain(&folder, volume, name, older).await
             {
                 // Only warn, because the next backup tries again to delete the old backups.
                 warnings.push(format!("old backups were not deleted: {error}"));

@@ -261,7 +261,7 @@ async fn retention_keeps_backups_of_earlier_volume_with_same_name() {
 }
 
 #[actix_rt::test]
-async fn unreferenced_chunks_written_after_backup_job_started_are_kept() {
+async fn unreferenced_chunks_newer_than_every_manifest_are_kept_whatever_the_cell_time() {
     let server = MockS3::start().await;
     let store = in_bucket(&server);
     let orphan = format!("cell-1/{ENDPOINT}/volume-1/chunks/{}", "ab".repeat(32));
@@ -269,10 +269,23 @@ async fn unreferenced_chunks_written_after_backup_job_started_are_kept() {
     let mut early = volume();
     early.job.as_mut().unwrap().since = Timestamp(0);
     let (mut disk, client) = (Disk::new(), JobClient::always_connected());
-    store.save(&early, &night(1), None, &mut disk, 1, &client).await.unwrap();
+    server.bucket().newer.insert(orphan.clone());
+    store.save(&volume(), &night(1), None, &mut disk, 1, &client).await.unwrap();
     assert!(server.bucket().objects.contains_key(&orphan));
-    store.save(&volume(), &night(2), None, &mut disk, 1, &client).await.unwrap();
+    server.bucket().newer.clear();
+    store.save(&early, &night(2), None, &mut disk, 1, &client).await.unwrap();
     assert!(!server.bucket().objects.contains_key(&orphan));
+}
+
+#[actix_rt::test]
+async fn chunks_without_any_manifest_are_deleted_only_after_an_interrupted_deletion() {
+    let server = MockS3::start().await;
+    let (store, folder) = (in_bucket(&server), format!("cell-1/{ENDPOINT}/volume-1"));
+    for (object, left) in [(format!("chunks/{}", "ab".repeat(32)), 1), ("deleting".into(), 0)] {
+        server.bucket().objects.insert(format!("{folder}/{object}"), Vec::new());
+        store.remove(ENDPOINT, "volume-1/last", Timestamp(u64::MAX)).await.unwrap_err();
+        assert_eq!(server.bucket().objects.len(), left, "{object}");
+    }
 }
 
 #[actix_rt::test]

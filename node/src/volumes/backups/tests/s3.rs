@@ -28,6 +28,8 @@ pub struct Bucket {
     /// Keys of archived objects, which appear in listings but cannot be read until they are written
     /// again.
     pub archived: BTreeSet<String>,
+    /// Objects that were written a second after all others.
+    pub newer: BTreeSet<String>,
     /// The error status to return for each unsupported method.
     pub unsupported: BTreeMap<&'static str, u16>,
     /// The methods of the requests received so far.
@@ -133,10 +135,11 @@ impl Bucket {
                 write!(text, "<CommonPrefixes><Prefix>{entry}</Prefix></CommonPrefixes>").unwrap();
             } else {
                 let size = self.objects[*entry].len();
+                let second = u8::from(self.newer.contains(*entry));
                 write!(
                     text,
                     "<Contents><Key>{entry}</Key><Size>{size}</Size><ETag>e</ETag>\
-                     <LastModified>2026-12-17T08:41:23.000Z</LastModified></Contents>"
+                     <LastModified>2026-12-17T08:41:2{second}.000Z</LastModified></Contents>"
                 )
                 .unwrap();
             }
