@@ -18,7 +18,7 @@ use berth_model::cluster::datastore::DatastoreFault;
 use berth_model::rolling::{
     HostPhase, HostStep, RollingHost, RollingMaintenance, RollingOptions, RollingState, RollingStep,
 };
-use berth_model::{Admission, Scope};
+use berth_model::{Admission, Scope, VmState};
 use berth_model::{Cluster, ClusterId, CommandBody, Host, HostId, HostState, Rejection, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,6 +27,8 @@ const TRIALS_MAX: usize = 16;
 const REFUSALS_MAX: usize = 4;
 /// Delay before the next trials, while hosts are active and no further host can be drained.
 const RETRY_MS: u64 = 2000;
+/// The longest wait between two turns for container VMs that are starting.
+const START_WAIT_MS: u64 = 30_000;
 
 #[derive(Debug, Default)]
 pub(super) struct RollingPlanner {
@@ -140,6 +142,9 @@ impl Trials {
             if self.blocked.contains_key(&host.id) || has_replica && replicas.is_one_out {
                 continue;
             }
+            if active == 0 && awaits_start(fleet, rolling, host, now) {
+                break;
+            }
             let outcome = check_movable(fleet, host).and_then(|()| {
                 try_drain(&mut round, cluster, host.id, rolling.options, active == 0).inspect_err(
                     |_| {
@@ -173,6 +178,15 @@ impl Trials {
         }
         steps
     }
+}
+
+/// A simulated drain finds no target for a starting container VM, so it cannot show that all of them fit.
+fn awaits_start(fleet: &Fleet, rolling: &RollingMaintenance, host: &Host, now: Timestamp) -> bool {
+    let last_step =
+        rolling.hosts.iter().map(|it| it.since).fold(rolling.resumed_at, Timestamp::max);
+    now < later(last_step, START_WAIT_MS)
+        && host.is_connected()
+        && fleet.placed_on(host.id).any(|vm| matches!(vm.state, VmState::Starting { .. }))
 }
 
 /// Returns the step that a host is due for without a tool's report.

@@ -78,8 +78,8 @@ pub(super) fn is_barrier(fleet: &Fleet, vm: &ContainerVm, decision: &Decision) -
         Decision::Host { host, .. } | Decision::Bound { host, .. } => {
             // A file server cannot be preempted once it has a client.
             fleet.file_servers_of(vm).any(|it| !fleet.is_needed(it))
-// The clients of a server get their turn before lower priorities take their room.
-|| fleet.waiting_client_priority(vm).is_some()
+                // The clients of a server get their turn before lower priorities take their room.
+                || fleet.waiting_client_priority(vm).is_some()
                 || reservation.is_some_and(|it| {
                     let has_other_nodes =
                         matches!(decision, Decision::Bound { numa, .. } if *numa != it.place.numa);

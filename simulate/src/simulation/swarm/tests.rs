@@ -60,7 +60,13 @@ fn seeds_that_found_rare_bugs_pass() {
         292_901_370,
         293_004_348,
         293_007_777,
+        453_209_201,
+        453_210_025,
         786_070_502,
+        1_017_630_700,
+        1_017_633_058,
+        1_017_635_914,
+        1_017_635_918,
     ] {
         assert_eq!(run(Options { seed, steps: STEPS }, Trace::default()).report.reason, None);
     }

@@ -7,7 +7,7 @@ use crate::fleet::{ApplyContext, Fleet};
 use berth_model::recovery::Hold;
 use berth_model::service::{Service, ServiceSpec, Task, TaskPhase};
 use berth_model::{
-    ContainerId, ContainerVm, EndpointId, Record, ServiceId, Setting, SettingKind, VmState,
+    ContainerId, ContainerVm, EndpointId, Epoch, Record, ServiceId, Setting, SettingKind, VmState,
 };
 use berth_wire::planted::{self, Bug};
 use std::collections::BTreeSet;
@@ -121,11 +121,12 @@ impl Fleet {
     }
 
     /// Nothing is stopped for a container VM that may have been removed since the backup. System VMs have no
-    /// mark for that, so only a start in the restored cell confirms them.
+    /// mark for that, and a task loses it at its first start request, so only a run in the restored cell confirms them.
     pub(crate) fn may_preempt(&self, vm: &ContainerVm) -> bool {
         let is_current =
             self.is_newer_than_restore(&vm.meta) || vm.epoch >= self.incarnation.first_epoch();
-        !vm.extension.unconfirmed() && (is_current || !vm.is_system_vm())
+        let is_unmarked = vm.is_system_vm() || vm.task().is_some() && vm.epoch == Epoch(0);
+        !vm.extension.unconfirmed() && (is_current || !is_unmarked)
     }
 
     /// Whether berth may start the container VM without a client's request.

@@ -317,3 +317,15 @@ fn maintenance_of_an_operator_outlasts_a_turn_a_cluster_drain_and_a_reboot() {
         assert_eq!(world.in_maintenance(), [1]);
     }
 }
+
+#[test]
+fn turn_waits_a_limited_time_for_a_starting_vm() {
+    let mut world = one_on_each(2, "");
+    world.cell.create(9, 100, demand());
+    world.cell.start(9, 1);
+    world.start(OPTIONS);
+    for (wait_ms, steps) in [(1000, 0), (31_000, 1)] {
+        let now = crate::mobility::later(world.cell.fleet.time(), wait_ms);
+        assert_eq!(world.mover.plan_rolling(&world.cell.fleet, now).len(), steps);
+    }
+}

@@ -273,7 +273,7 @@ fn container_that_went_down_with_its_host_keeps_its_claim_until_a_client_starts_
         let (container, epoch, finished_at) = (vm_id(1), driver.vm(vm_id(1)).epoch, driver.now());
         let facts = vec![berth_model::Fact::VmExited { container, epoch, exit, finished_at }];
         driver.apply(CommandBody::Observe { host: driver.host_of(container), facts }).unwrap();
-        assert_eq!(driver.cell.state_name(1), "exited");
+        assert_eq!(driver.cell.state_name(1), if is_admitted { "waiting" } else { "exited" });
         assert_eq!(driver.starts(1), is_admitted);
     }
 }
