@@ -140,7 +140,7 @@ fn anonymous_caller_reaches_only_public_operations() {
             }
         }
         open.sort();
-        assert_eq!(open, ["getAuthority", "getHealth", "getReadiness", "join"]);
+        assert_eq!(open, ["checkJoin", "getAuthority", "getHealth", "getReadiness", "join"]);
     });
 }
 

@@ -20,7 +20,7 @@ pub enum ClientError {
     Setup(#[source] reqwest::Error),
     #[error("TLS could not be set up")]
     Tls(#[source] rustls::Error),
-    #[error("{server} cannot be reached; is the scheduler running?")]
+    #[error("{server} cannot be reached; {}", advice(.source))]
     Unreachable {
         server: String,
         #[source]
@@ -125,21 +125,37 @@ impl ClientError {
 
 /// Returns the TLS alert in `error`'s source chain if the server rejected the client certificate.
 fn refusal(error: &reqwest::Error) -> Option<rustls::Error> {
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        // The rustls error is wrapped in an `io::Error`, whose `source` skips the wrapped error
-        // itself, so use `get_ref`.
-        let inner = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
-        let alert = inner.and_then(|inner| inner.downcast_ref::<rustls::Error>());
-        if let Some(refusal @ rustls::Error::AlertReceived(alert)) = alert {
-            return CERTIFICATE_ALERTS.contains(alert).then(|| refusal.clone());
-        }
-        cause = error.source();
-    }
-    None
+    let is_refusal = |it: &&rustls::Error| matches!(it, rustls::Error::AlertReceived(alert) if CERTIFICATE_ALERTS.contains(alert));
+    tls_error(error).filter(is_refusal).cloned()
 }
 
-const CERTIFICATE_ALERTS: [AlertDescription; 6] = [
+fn tls_error(error: &reqwest::Error) -> Option<&rustls::Error> {
+    let mut cause = error.source()?;
+    while !cause.is::<rustls::Error>() {
+        // The `source` of an `io::Error` skips the wrapped error itself, so use `get_ref`.
+        cause = match cause.downcast_ref::<io::Error>().and_then(io::Error::get_ref) {
+            Some(inner) => inner,
+            None => cause.source()?,
+        };
+    }
+    cause.downcast_ref()
+}
+
+fn advice(error: &reqwest::Error) -> &'static str {
+    use rustls::CertificateError::{ExpiredContext, NotValidYetContext};
+    let Some(rustls::Error::InvalidCertificate(reason)) = tls_error(error) else {
+        return "is the scheduler running?";
+    };
+    if matches!(reason, ExpiredContext { .. } | NotValidYetContext { .. }) {
+        "its certificate is not valid by this machine's clock"
+    } else {
+        "its certificate is not trusted here"
+    }
+}
+
+const CERTIFICATE_ALERTS: [AlertDescription; 7] = [
+    // A certificate of an earlier CA names the right issuer, but has the wrong signature.
+    AlertDescription::DecryptError,
     AlertDescription::BadCertificate,
     AlertDescription::CertificateExpired,
     AlertDescription::CertificateRevoked,

@@ -91,6 +91,15 @@ fn remove_user(cell: &Machines) {
     refused(&cell.run(LAPTOP, &format!("berth get hosts --token {own}")), "revoked");
     refused(&cell.run(LAPTOP, &format!("berth get hosts {carol}")), "");
     cell.ok(LAPTOP, &format!("docker ps; berth get hosts --token {robot}"));
+    for entry in [
+        "carol .* denied",
+        "root .*/v1/certificates .*endpoint/default carol",
+        "root .*/v1/revocations .*caroll",
+        "root .*token/berth-init-scheduler-2 .*/v1/join .*scheduler/2",
+        "scheduler/2 .*ca.key",
+    ] {
+        cell.until(LAPTOP, &format!("berth audit -n 1000 | grep '{entry}'"));
+    }
 }
 
 fn lose_and_reinstall(cell: &Machines, n: usize) {
@@ -226,4 +235,75 @@ fn single_scheduler_survives_a_wrong_clock_and_a_move_and_shares_its_key_later()
         }
         cell.until(1, &format!("HOME=/nonexistent berth status | grep '{warning}'"));
     }
+}
+
+#[test]
+fn installed_cell_survives_a_rotation_of_its_ca_and_a_restore_on_a_new_machine() {
+    if ran_as_root() {
+        return;
+    }
+    let (_claims, cell) = (Claims::begin(), &Machines::create("ir", 63, 2));
+    let joins = join_commands(&cell.ok(1, INIT));
+
+    claim("a clock that is behind is named, and replaces no certificate");
+    [1, 2].into_iter().for_each(|n| cell.set_clock(n, "-3650d"));
+    refused(&cell.run(2, &joins[0]), "clock");
+    refused(&cell.run(1, "berth context create --admin"), "clock");
+    [1, 2].into_iter().for_each(|n| cell.set_clock(n, "+0"));
+    cell.until(1, "berth status");
+    let joins = join_commands(&cell.until(1, "berth init"));
+    cell.ok(2, &format!("{}; {}", joins[0], joins[1]));
+    rotate_ca(cell);
+    restore_on_new_machine(cell);
+}
+
+fn rotate_ca(cell: &Machines) {
+    claim("users with a new certificate keep their access after a rotation");
+    let restart = |n: usize| {
+        cell.ok(1, "cp /etc/berth/pki/ca.pem $COMMON");
+        cell.ok(
+            n,
+            "cp $COMMON/ca.pem /etc/berth; systemctl restart berth-{scheduler,node}.service",
+        );
+        cell.until(1, "berth get hosts");
+    };
+    cell.ok(1, "cd /etc/berth; berth ca rotate");
+    for n in [1, 2] {
+        for file in cell.ok(n, "cd /etc/berth; ls node-*.pem scheduler-*.pem").lines() {
+            let (role, id) = file.trim_end_matches(".pem").split_once('-').expect("a role");
+            cell.ok(1, &format!("cd /etc/berth; berth ca issue --role {role} --id {id} --name 10.84.63.{n} --out $COMMON/{n}"));
+        }
+        cell.ok(n, &format!("cp $COMMON/{n}/* /etc/berth"));
+        restart(n);
+    }
+    cell.ok(1, "cd /etc/berth; berth context create --admin; berth ca rotate --finish");
+    [1, 2].into_iter().for_each(restart);
+    refused(&cell.run(2, "berth get hosts"), "ask an admin for a new one");
+    refused(&cell.run(2, "berth context create --admin"), "delete an old key");
+    cell.ok(2, "rm /etc/berth/pki/ca.key");
+    cell.until(2, "berth context create --admin; berth status; docker -c berth ps");
+}
+
+fn restore_on_new_machine(cell: &Machines) {
+    claim("a backup and the keys are enough to restore the cell on a new machine");
+    cell.ok(2, "docker -c berth network create kept; berth backup $COMMON/backup; cp -a /etc/berth/{pki,secret-keys} $COMMON");
+    cell.cut_power(2);
+    cell.ok(1, "systemctl stop berth-scheduler.service");
+    cell.erase(2);
+    cell.boot(2);
+    cell.ok(2, "berth restore $COMMON/backup --data /var/lib/berth/scheduler --replica 2 --address 10.84.63.2:7121");
+    refused(&cell.run(2, "berth init"), "restore that cell's CA");
+    let printed =
+        cell.ok(2, "mkdir -p /etc/berth; cp -a $COMMON/{pki,secret-keys} /etc/berth; berth init");
+    assert!(printed.contains("berth host give-up"), "{printed}");
+    cell.ok(2, "berth host give-up h2");
+    cell.until(
+        2,
+        "berth get hosts | grep 'h1 .* connected'; ! berth get hosts | grep 'h2 .* connected'",
+    );
+    let joins = join_commands(&cell.ok(2, "berth init"));
+    cell.until(2, &joins[3]);
+    refused(&cell.run(1, &joins[1]), "move that file");
+    cell.ok(1, &format!("mv /etc/berth/scheduler.toml /var/lib/berth/scheduler ~; {}", joins[1]));
+    cell.until(1, "docker -c berth network inspect kept; [[ $(berth status) =~ 2\\ of\\ 2\\ up.*2\\ connected ]]");
 }

@@ -301,7 +301,7 @@ mod tests {
     fn share_option_must_be_in_range_and_conflicts_with_full_and_filters() {
         let options = TestOptions { length: Length::Share(5), ..TestOptions::default() };
         assert_eq!(parse("test --share 5").unwrap(), Command::Test { install: true, options });
-        for invalid in ["", "0", "12", "one", "1 --share 2", "1 --full", "1 redis"] {
+        for invalid in ["", "0", "13", "one", "1 --share 2", "1 --full", "1 redis"] {
             assert!(parse(&format!("test --share {invalid}")).is_err(), "{invalid}");
         }
     }

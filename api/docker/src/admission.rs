@@ -32,6 +32,7 @@ pub(super) async fn identify(
 ) -> Result<Caller, Denied> {
     let claim = Claim::read(&peer.connection, |name| header(request, name))?;
     let scheduler = &docker.operations.scheduler;
+    record.set_connection(&scheduler.watch().borrow(), &peer.connection);
     let (cached_caller, throttled) =
         access::throttle(scheduler, &docker.operations.shared.limits, &claim).await;
     cached_caller.iter().for_each(|caller| record.set_caller(&scheduler.watch().borrow(), caller));

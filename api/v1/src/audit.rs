@@ -160,6 +160,12 @@ pub fn note_endpoint(api: &Api, record: &mut AuditRecord, request: &HttpRequest)
     }
 }
 
+/// The token in a request's body, and the state from before the request used it up.
+pub(crate) struct BodyToken(
+    pub berth_model::command::Principal,
+    pub std::sync::Arc<berth_scheduler::Fleet>,
+);
+
 pub fn finish(
     api: &Api,
     mut record: AuditRecord,
@@ -167,6 +173,9 @@ pub fn finish(
     concerned: &ConcernedEndpoint,
     result: &Result<HttpResponse, Problem>,
 ) {
+    if operation.id == "getSigning" && concerned.object.get().is_some() {
+        record.audit(true);
+    }
     record.add_object(concerned.object.get().map_or("", String::as_str));
     if let Some(endpoint) = concerned.endpoint.get() {
         record.set_endpoint(&newest(api), *endpoint);

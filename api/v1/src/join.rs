@@ -13,7 +13,7 @@ use super::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handl
 use super::parameter::{Parameter, ParameterType};
 use super::request::{WriteRequest, reading};
 use super::{revocations, self_service, signing};
-use actix_web::HttpResponse;
+use actix_web::{HttpMessage as _, HttpResponse};
 use berth_api_operations::access::{Denied, RequiredAccess};
 use berth_api_operations::clock;
 use berth_model::auth::certificate::CertificateSubject;
@@ -155,6 +155,10 @@ async fn join(call: Call) -> Result<HttpResponse, Problem> {
     let identity = identity(call.api.tls.identity().cell.clone(), process);
     let mut write = WriteRequest::read(&call);
     write.principal = Principal::Token(id);
+    write.names(&format!("{}/{}", identity.role, identity.id));
+    call.request
+        .extensions_mut()
+        .insert(super::audit::BodyToken(Principal::Token(id), reading.fleet.clone()));
     if let Some(name) = call.text("replace") {
         check_replacement(&reading.fleet, process, name)?;
         // The old installation must never connect beside the new one. It is revoked only if signing works.

@@ -32,7 +32,9 @@ fn read<T: DeserializeOwned>(body: &[u8]) -> Result<(), String> {
 }
 
 /// The body deserializer of each operation, by operation id.
-const READERS: [(&str, Reader); 64] = [
+const READERS: [(&str, Reader); 66] = [
+    ("checkJoin", read::<view::JoinCheckRequest>),
+    ("setSigning", read::<view::SigningRequest>),
     ("askCapacity", read::<CapacityRequest>),
     ("createCluster", read::<ClusterRequest>),
     ("createContainerVm", read::<view::ContainerVmOptions>),

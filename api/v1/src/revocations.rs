@@ -131,6 +131,7 @@ pub(super) async fn submit(
     issued_until_ms: Option<u64>,
 ) -> Result<Revocation, Problem> {
     let write = WriteRequest::read(call);
+    write.names(&holder.to_string());
     let body = command(holder.clone(), issued_until_ms);
     write.submit(&call.api, EndpointId::SYSTEM, "revoke certificates", body).await?;
     tracing::info!(%holder, by = %write.principal, "certificates were revoked");

@@ -96,6 +96,7 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
         if it.holder.role == Role::Scheduler.as_str() && it.holder.id.parse().is_ok_and(|id| members.voters.contains(&id)));
     let key = authority.filter(|_| is_voter && view.shares_key == Some(true)).map(|it| it.export());
     if key.is_some() {
+        WriteRequest::read(&call).names("ca.key");
         tracing::info!(to = %call.caller.principal, "the CA's key was passed on");
     }
     Ok(HttpResponse::Ok().json(SigningResponse { view, key }))
@@ -123,6 +124,9 @@ pub async fn sign(
     request: String,
 ) -> Result<HttpResponse, Problem> {
     tracing::info!(%identity, is_renewal = earlier.is_some(), "certificate requested");
+    let holder = call.text(super::users::HOLDER.name).unwrap_or_default();
+    WriteRequest::read(call)
+        .names(format!("{}/{} {holder}", identity.role, identity.id).trim_end());
     let days = call.number("days").and_then(|it| it.try_into().ok()).unwrap_or(ISSUED_DAYS);
     let authority = authority_for(call, &identity).await?.issuing_for(days);
     check_current(call, &authority)?;

@@ -220,7 +220,7 @@ async fn dispatch(
         audit::note_endpoint(&api, &mut record, &request);
         let announces = operation.needs != RequiredAccess::Nothing
             && request.headers().contains_key(SCHEDULERS);
-        let call = Call::read(&route, api.clone(), caller, request, payload).await?;
+        let call = Call::read(&route, api.clone(), caller, request.clone(), payload).await?;
         let mut response = (operation.handler)(call).await?;
         if announces && let Ok(urls) = crate::signing::urls(&newest(&api)).join(",").parse() {
             response.headers_mut().insert(SCHEDULERS, urls);
@@ -228,6 +228,9 @@ async fn dispatch(
         Ok(response)
     };
     let dispatch = serve.await;
+    if let Some(audit::BodyToken(token, fleet)) = request.extensions_mut().remove() {
+        record.set_principal(&fleet, &token);
+    }
     audit::finish(&api, record, operation, &concerned, &dispatch);
     dispatch
 }
@@ -245,6 +248,7 @@ async fn admit(
     }
     // A connection without identity data is treated as anonymous.
     let connection = request.conn_data::<Connection>().unwrap_or(&Connection::Anonymous);
+    record.set_connection(&newest(api), connection);
     let offered =
         operation.is_websocket().then(|| container_vms::terminal::offered_token(request)).flatten();
     let header = |name: &str| {

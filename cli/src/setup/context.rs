@@ -210,7 +210,10 @@ async fn issue(create: &Create, user: &str) -> Result<DockerContext> {
     );
     let mut options = CertificateOptions::default();
     (options.holder, options.days) = ((!create.admin).then(|| subject.clone()), Some(create.days));
-    let authority = Authority::load(&scheduler.authority_path())?
+    let own = tls::Tls::load(&scheduler.tls.files()).context(
+        "no certificate was issued; check this machine's clock, and start its scheduler",
+    )?;
+    let authority = Authority::load_current(&scheduler.authority_path(), own.authorities_pem())?
         .issuing_for(create.days)
         .for_holder(options.holder.as_deref());
     let (role, identity) = match create.admin {

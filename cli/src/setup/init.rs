@@ -147,6 +147,10 @@ async fn create_cell(arguments: &Arguments) -> Result<()> {
         layout.authority().display(),
         founding::ADVICE
     );
+    // The cell of a restored log has its hosts already, and may have one with this machine's name.
+    let is_restored = founding::has_log(&data)?;
+    let replica = if is_restored { restored_replica(&plan, has_authority)? } else { 1 };
+    let is_host = !arguments.no_host && !is_restored;
     let (id, cluster) =
         (HostId::random(&mut rand::rng()), plan.options.cluster.as_deref().unwrap_or(DEFAULT));
     let cell = Cell {
@@ -155,8 +159,8 @@ async fn create_cell(arguments: &Arguments) -> Result<()> {
         api: format!("https://{}", plan.at(API)),
         suits_kernel_driver: true,
     };
-    let mut files = if arguments.no_host { Vec::new() } else { plan.host(id, &cell)? };
-    files.extend(plan.scheduler(1, cluster, true)?);
+    let mut files = if is_host { plan.host(id, &cell)? } else { Vec::new() };
+    files.extend(plan.scheduler(replica, cluster, !is_restored)?);
     prepare(&plan, &files, arguments.ignore_checks).await?;
     if is_new {
         Permit::Create.grant(&data, &cell_id)?;
@@ -167,8 +171,8 @@ async fn create_cell(arguments: &Arguments) -> Result<()> {
     };
     let (ip, names) = (plan.ip, plan.names());
     let names = Vec::from_iter(names.iter().map(String::as_str));
-    let mut subjects = vec![(tls::Role::Scheduler, "1".to_owned())];
-    subjects.extend((!arguments.no_host).then(|| (tls::Role::Node, id.to_string())));
+    let mut subjects = vec![(tls::Role::Scheduler, replica.to_string())];
+    subjects.extend(is_host.then(|| (tls::Role::Node, id.to_string())));
     for (role, id) in subjects {
         let (certificate, key) =
             authority.issue(&Identity::new(authority.cell(), role, &id), &names)?;
@@ -182,10 +186,17 @@ async fn create_cell(arguments: &Arguments) -> Result<()> {
         )?;
     }
     let key_file = KeyFile::at(layout.etc().join(secret_keys::FILE_NAME));
-    key_file.create_if_missing().context("cannot create a key for secrets")?;
+    if !is_restored {
+        key_file.create_if_missing().context("cannot create a key for secrets")?;
+    } else if key_file.read().is_err() {
+        progress::line(
+            "warning: the cell's secrets are unusable until you restore /etc/berth/secret-keys",
+        );
+    }
     plan.write(&files)?;
     progress::line(&format!(
-        "created {} at {ip}; its files are in {}",
+        "{} {} at {ip}; its files are in {}",
+        if is_restored { "set up a scheduler of" } else { "created" },
         authority.cell(),
         layout.etc().display()
     ));
@@ -193,6 +204,24 @@ async fn create_cell(arguments: &Arguments) -> Result<()> {
         progress::line("other machines cannot reach this address; use --advertise to set another");
     }
     Ok(())
+}
+
+fn restored_replica(plan: &Plan, has_authority: bool) -> Result<u64> {
+    let (data, options) = (plan.layout.state("scheduler"), &plan.options);
+    ensure!(
+        has_authority,
+        "{} has the log of a cell; restore that cell's CA to {}, or move the log away",
+        data.display(),
+        plan.layout.authority().display()
+    );
+    ensure!(
+        options.datastores.is_empty() && options.set.is_empty() && options.watchdog.is_none(),
+        "{} has the log of a cell, so this sets up only its scheduler; pass a host's options to \
+         `berth join` afterwards",
+        data.display()
+    );
+    berth_scheduler::backup::restore::replica_in(&data)
+        .with_context(|| format!("cannot read {}", data.display()))
 }
 
 /// Runs the local setup steps that can fail: the checks, creating directories and installing the
@@ -267,9 +296,15 @@ async fn print_join_commands(client: &Client, scheduler: &SchedulerConfig) -> Re
     };
     let hosts =
         command("hosts", GrantView::JoinNode { host: None, uses: HOSTS_PER_TOKEN }, "").await?;
-    let mut text = format!(
-        "The cell is ready. To add a host, run this on it as root within an hour:\n\n{hosts}"
-    );
+    let state = match client.cell().await?.roll_call {
+        Some(_) => {
+            "The cell waits for the hosts that `berth get cell` lists. Run `berth host give-up` for \
+            each lost one, and then this command again.\n\n"
+        }
+        None => "The scheduler is running; `berth status` shows the cell's health. ",
+    };
+    let mut text =
+        format!("{state}To add a host, run this on it as root within an hour:\n\n{hosts}");
     let (replicas, mut numbers) =
         (client.replicas().await?.items, client.signing().await?.next_replica..);
     let down = replicas.iter().filter(|it| it.running == Some(false));

@@ -25,6 +25,8 @@ use std::time::Duration;
 
 /// The time that a new scheduler gets to fetch the CA's key.
 const KEY_TIMEOUT: Duration = Duration::from_secs(30);
+const REJOIN_ADVICE: &str = ". If this scheduler has lost its data, or the cell was restored on another \
+    machine, stop it instead, move that file and its data directory away, and run this again";
 
 /// Add this machine to a cell as a host or a scheduler.
 ///
@@ -104,8 +106,9 @@ async fn set_up(arguments: &Arguments, at: &str, token: &JoinToken) -> Result<()
     ensure!(
         saved_response.is_some() || !config_file.exists(),
         "{} exists, so this machine has already joined; start it with `systemctl start \
-         berth.target`, or replace a lost certificate with `berth join --address`",
-        config_file.display()
+         berth.target`, or replace a lost certificate with `berth join --address`{}",
+        config_file.display(),
+        if arguments.scheduler { REJOIN_ADVICE } else { "" }
     );
     if !arguments.no_start {
         systemd::require()?;

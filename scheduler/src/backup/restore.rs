@@ -90,6 +90,11 @@ pub fn recover(directory: &Path, now: Timestamp) -> Result<RestoredCell, Restore
     restored_cell(&fleet, replica, index.saturating_sub(commit))
 }
 
+/// Returns the number of the replica in `directory`, whose scheduler must be stopped.
+pub fn replica_in(directory: &Path) -> Result<ReplicaId, RestoreError> {
+    Ok(bootstrap::last_state(directory, &mut OfflineMachine::default())?.replica)
+}
+
 fn restored_cell(
     fleet: &Fleet,
     replica: ReplicaId,

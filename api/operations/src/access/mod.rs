@@ -67,7 +67,7 @@ pub enum Denied {
         "authentication required: send a token (Authorization: Bearer …) or a client certificate"
     )]
     Nobody,
-    #[error("unknown token: it was revoked, has expired, or was never issued")]
+    #[error("unknown token: it was revoked or used up, has expired, or was never issued")]
     UnknownToken,
     #[error("the certificate was revoked; ask an admin for a new one, or for a token")]
     Revoked,

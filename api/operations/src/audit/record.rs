@@ -2,7 +2,7 @@
 //! it is dropped.
 
 use super::AuditLog;
-use crate::access::Caller;
+use crate::access::{self, Caller, Connection};
 use crate::{SharedState, clock};
 use berth_model::command::Principal;
 use berth_model::view::{AuditEntry, NamedAuditEntry, SYSTEM_ENDPOINT};
@@ -64,15 +64,26 @@ impl AuditRecord {
         self.is_audited = is_audited;
     }
 
-    pub fn set_caller(&mut self, fleet: &Fleet, caller: &Caller) {
-        self.entry.principal = caller.principal.to_string();
-        self.user = fleet.user_of(&caller.principal).map(str::to_owned);
-        if let Principal::Certificate(it) = &caller.principal {
+    /// Names the connection's certificate, so that the entry has it even if it is revoked.
+    pub fn set_connection(&mut self, fleet: &Fleet, connection: &Connection) {
+        if let Connection::Certified(peer) = connection {
+            self.set_principal(fleet, &Principal::Certificate(access::certificate(peer)));
+        }
+    }
+
+    pub fn set_principal(&mut self, fleet: &Fleet, principal: &Principal) {
+        self.entry.principal = principal.to_string();
+        self.user = fleet.user_of(principal).map(str::to_owned);
+        if let Principal::Certificate(it) = principal {
             self.entry.principal = format!("{}/{}", it.holder.role, it.holder.name());
         }
-        if let Principal::Token(id) = caller.principal {
-            self.entry.token = fleet.token(id).map(|token| token.name.clone());
+        if let Principal::Token(id) = principal {
+            self.entry.token = fleet.token(*id).map(|token| token.name.clone());
         }
+    }
+
+    pub fn set_caller(&mut self, fleet: &Fleet, caller: &Caller) {
+        self.set_principal(fleet, &caller.principal);
         if let Some(own) = caller.endpoint {
             self.set_endpoint(fleet, own);
             self.is_tenant = true;

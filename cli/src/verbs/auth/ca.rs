@@ -144,7 +144,8 @@ pub async fn run(verb: Verb) -> Result<()> {
             let authority = rotation::begin(&directory)?;
             output::line(&format!(
                 "{} has a new CA and still trusts the old one; issue new certificates, copy them \
-                 and ca.pem to every process, restart the processes one at a time, then run `berth \
+                 and ca.pem to every process, restart the processes one at a time, give every user \
+                 a new certificate with `berth context create` on this machine, then run `berth \
                  ca rotate --finish`",
                 authority.cell()
             ))
@@ -153,7 +154,8 @@ pub async fn run(verb: Verb) -> Result<()> {
             let authority = rotation::finish(&directory)?;
             output::line(&format!(
                 "the new ca.pem of {} trusts only the new CA; copy it to every process and restart \
-                 the processes one at a time",
+                 the processes one at a time. Users' older certificates then stop working. Back up \
+                 this directory again",
                 authority.cell()
             ))
         }

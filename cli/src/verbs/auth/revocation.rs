@@ -79,6 +79,9 @@ pub async fn run(verb: Verb) -> Result<()> {
                 ));
             }
             match connection.output {
+                Format::Table if view["warning"].is_string() => output::line(&format!(
+                    "stored a revocation of {subject}, which matches nothing known"
+                )),
                 Format::Table => output::line(&format!(
                     "revoked the certificates of {subject} issued up to {}",
                     units::time(until)

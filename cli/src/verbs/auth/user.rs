@@ -69,11 +69,12 @@ fn table(all: &[CredentialView]) -> Result<()> {
             role,
             it.endpoint,
             it.creator.unwrap_or_default(),
+            units::time(it.created_at_ms),
             expires,
         ]
     };
     output::table(
-        &["holder", "kind", "name", "role", "scope", "creator", "expires"],
+        &["holder", "kind", "name", "role", "scope", "creator", "created", "expires"],
         all.iter().cloned().map(row).collect(),
     )
 }

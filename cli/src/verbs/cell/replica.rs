@@ -92,7 +92,12 @@ pub async fn run(verb: Verb) -> Result<()> {
     match verb {
         Verb::List { connection } => {
             let replicas = connection.client()?.replicas().await;
-            print(&replicas.context("cannot list the replicas")?, connection.output)
+            let replicas = replicas.context("cannot list the replicas")?;
+            anyhow::ensure!(
+                !replicas.items.is_empty(),
+                "this scheduler is not a replica yet; ask another with --api"
+            );
+            print(&replicas, connection.output)
         }
         Verb::Add { new, how } => {
             let request = new.request();

@@ -100,7 +100,8 @@ fn print_summary(restored: &RestoredCell) -> Result<()> {
     let RestoredCell { cell, incarnation, replica, container_vms, hosts, .. } = restored;
     output::line(&format!(
         "replica {replica} is the only replica of {cell}, incarnation {}: {container_vms} \
-         container VMs on {hosts} hosts\nstart its scheduler; `berth get cell` lists the hosts \
+         container VMs on {hosts} hosts\nstart its scheduler, with `berth init` on a new \
+         machine; `berth get cell` lists the hosts \
          that have yet to report, `berth host give-up` skips a lost host, and `berth replica add` \
          adds replicas under new numbers",
         incarnation.0

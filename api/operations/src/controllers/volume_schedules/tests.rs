@@ -73,10 +73,11 @@ fn scheduled_job_is_due_again_after_interval_unless_volume_is_busy() {
     let snapshots = Some(vec![VolumeSnapshot { name, taken_at: since }]);
     let report = Box::new(JobReport { state: JobState::Done { note: String::new() }, snapshots });
     cell.apply(CommandBody::TellVolumeJob { id, since, report });
-    assert!(check(&cell, HOUR - 10).is_empty());
+    // The time in a snapshot's name has whole seconds.
+    assert!(check(&cell, HOUR - 1010).is_empty());
     assert_eq!(check(&cell, HOUR), first);
     let late = |later| overdue(&cell.fleet, Timestamp(cell.time + later));
-    assert_eq!((late(2 * HOUR - 10), late(2 * HOUR + 10)), (0, 1));
+    assert_eq!((late(2 * HOUR - 1010), late(2 * HOUR + 10)), (0, 1));
 }
 
 #[test]

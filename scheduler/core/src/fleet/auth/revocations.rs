@@ -73,7 +73,7 @@ impl Fleet {
 
     /// A time of issue that covers all known certificates of the subject, whichever clock has dated them.
     fn last_issue(&self, subject: &CertificateSubject) -> Timestamp {
-        // The certificates of nodes are not listed. One that follows a revocation is dated just after it.
+        // The certificates of nodes are not listed. After a revocation, the next is dated just after it.
         let unlisted = (subject.role == "node" && self.has_safeguards()).then(|| {
             let after = self.revoked_until(subject).map_or(0, |at| at.0.saturating_add(1));
             self.extension(&berth_model::Record::Cell).clock_jump().reached.max(Timestamp(after))
