@@ -242,7 +242,7 @@ fn installed_cell_survives_a_rotation_of_its_ca_and_a_restore_on_a_new_machine()
     if ran_as_root() {
         return;
     }
-    let (_claims, cell) = (Claims::begin(), &Machines::create("ir", 63, 2));
+    let (_claims, cell) = (Claims::begin(), &Machines::create("ic", 64, 2));
     let joins = join_commands(&cell.ok(1, INIT));
 
     claim("a clock that is behind is named, and replaces no certificate");
@@ -271,7 +271,7 @@ fn rotate_ca(cell: &Machines) {
     for n in [1, 2] {
         for file in cell.ok(n, "cd /etc/berth; ls node-*.pem scheduler-*.pem").lines() {
             let (role, id) = file.trim_end_matches(".pem").split_once('-').expect("a role");
-            cell.ok(1, &format!("cd /etc/berth; berth ca issue --role {role} --id {id} --name 10.84.63.{n} --out $COMMON/{n}"));
+            cell.ok(1, &format!("cd /etc/berth; berth ca issue --role {role} --id {id} --name 10.84.64.{n} --out $COMMON/{n}"));
         }
         cell.ok(n, &format!("cp $COMMON/{n}/* /etc/berth"));
         restart(n);
@@ -291,7 +291,7 @@ fn restore_on_new_machine(cell: &Machines) {
     cell.ok(1, "systemctl stop berth-scheduler.service");
     cell.erase(2);
     cell.boot(2);
-    cell.ok(2, "berth restore $COMMON/backup --data /var/lib/berth/scheduler --replica 2 --address 10.84.63.2:7121");
+    cell.ok(2, "berth restore $COMMON/backup --data /var/lib/berth/scheduler --replica 2 --address 10.84.64.2:7121");
     refused(&cell.run(2, "berth init"), "restore that cell's CA");
     let printed =
         cell.ok(2, "mkdir -p /etc/berth; cp -a $COMMON/{pki,secret-keys} /etc/berth; berth init");
@@ -302,7 +302,7 @@ fn restore_on_new_machine(cell: &Machines) {
         "berth get hosts | grep 'h1 .* connected'; ! berth get hosts | grep 'h2 .* connected'",
     );
     let joins = join_commands(&cell.ok(2, "berth init"));
-    cell.until(2, &joins[3]);
+    cell.until(2, joins.iter().find(|it| it.contains("--name h2")).expect("a command for h2"));
     refused(&cell.run(1, &joins[1]), "move that file");
     cell.ok(1, &format!("mv /etc/berth/scheduler.toml /var/lib/berth/scheduler ~; {}", joins[1]));
     cell.until(1, "docker -c berth network inspect kept; [[ $(berth status) =~ 2\\ of\\ 2\\ up.*2\\ connected ]]");

@@ -43,8 +43,17 @@ pub async fn run(Arguments { dns_name, off, connection }: Arguments) -> Result<(
 pub async fn share(client: &Client, dns_name: Option<String>) -> Result<()> {
     let mut request = SigningRequest::default();
     (request.shares_key, request.dns_name) = (true, dns_name);
-    let all = client.at(&client.set_signing(&request).await?.api);
+    client.set_signing(&request).await?;
     let check = || async {
+        let replicas = client.replicas().await.map_err(|it| it.to_string())?.items.len();
+        let urls = client.signing().await.map_err(|it| it.to_string())?.api;
+        if replicas > urls.len().max(1) {
+            return Err(format!(
+                "only {} of {replicas} have announced an API with TLS",
+                urls.len()
+            ));
+        }
+        let all = client.at(&urls);
         for (url, scheduler) in all.each() {
             let view = scheduler.signing().await.map_err(|it| it.to_string())?;
             if !view.has_key || view.dns_name.is_some_and(|it| !view.names.contains(&it)) {
