@@ -58,7 +58,12 @@ fn install(cell: &Machines) {
         "docker run -d --pull=never --name web --restart always -v data:/data busybox forever",
     );
     await_health(cell);
-    cell.until(1, "ls /var/lib/berth/scheduler-backups/*.backup");
+    // The schedulers take turns, so the time of day decides which of them is first.
+    let has_backup =
+        |n: &usize| cell.run(*n, "ls /var/lib/berth/scheduler-backups/*.backup").code == Some(0);
+    berth_tests::wait::until(std::time::Duration::from_secs(150), "a backup", || {
+        ALL.into_iter().find(has_backup).ok_or_else(|| "no scheduler has one".to_owned())
+    });
 }
 
 fn await_health(cell: &Machines) {
