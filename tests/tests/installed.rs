@@ -256,6 +256,7 @@ fn installed_cell_survives_a_rotation_of_its_ca_and_a_restore_on_a_new_machine()
     refused(&cell.run(1, "berth context create --admin"), "clock");
     [1, 2].into_iter().for_each(|n| cell.set_clock(n, "+0"));
     cell.until(1, "berth status");
+    cell.ok(1, "FAKETIME=+830d berth context create --user late --file $COMMON/late.tar");
     let joins = join_commands(&cell.until(1, "berth init"));
     cell.ok(2, &format!("{}; {}", joins[0], joins[1]));
     rotate_ca(cell);

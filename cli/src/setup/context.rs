@@ -210,10 +210,14 @@ async fn issue(create: &Create, user: &str) -> Result<DockerContext> {
     );
     let mut options = CertificateOptions::default();
     (options.holder, options.days) = ((!create.admin).then(|| subject.clone()), Some(create.days));
-    let own = tls::Tls::load(&scheduler.tls.files()).context(
-        "no certificate was issued; check this machine's clock, and start its scheduler",
-    )?;
-    let authority = Authority::load_current(&scheduler.authority_path(), own.authorities_pem())?
+    let files = scheduler.tls.files();
+    ensure!(
+        tls::read_peer(&files.certificate)?.issued_at_ms <= berth_cli_base::clock::wall().0
+            || tls::Tls::load(&files).is_ok(),
+        "no certificate was issued: this machine's clock is behind its scheduler's certificate"
+    );
+    let trusted = fs::read_to_string(&files.ca)?;
+    let authority = Authority::load_current(&scheduler.authority_path(), &trusted)?
         .issuing_for(create.days)
         .for_holder(options.holder.as_deref());
     let (role, identity) = match create.admin {
