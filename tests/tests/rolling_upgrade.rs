@@ -7,8 +7,10 @@ use std::time::Duration;
 
 use berth_client::view::{CellView, HostView};
 use berth_model::FeatureLevel;
-use berth_tests::cell::fetch;
+use berth_tests::cell::{Cell, fetch};
+use berth_tests::install::refused;
 use berth_tests::load::{Caller, Load};
+use berth_tests::machines::{Machines, NAS, join_commands};
 use berth_tests::namespaces::ran_as_root;
 use berth_tests::schedulers::{HOST, NODE_METRICS, READY_TIMEOUT, REPLICAS, Schedulers};
 use berth_tests::{from_environment, wait};
@@ -122,4 +124,51 @@ fn rolling_upgrade_under_load_loses_no_acknowledged_write() {
     if let Err(fault) = history.check() {
         panic!("{fault}");
     }
+}
+
+#[test]
+fn cell_installed_by_previous_release_outlives_its_first_machine_after_ca_share() {
+    if ran_as_root() {
+        return;
+    }
+    let (old, new) = (from_environment("BERTH_PREVIOUS"), from_environment("BERTH_BIN"));
+    let cell = Machines::create("iu", 65, 3);
+    for n in 1..=3 {
+        cell.mount_nas(n);
+        cell.ok(n, &format!("mount --bind {old} {new}"));
+    }
+    let shared = format!("--datastore shared={NAS}");
+    let printed = cell.ok(1, &format!("berth init --set hypervisor=simulated {shared}"));
+    let joins = join_commands(&printed);
+    for n in [2, 3] {
+        cell.ok(n, &format!("{} {shared}; {}", joins[0], joins[n - 1]));
+    }
+    cell.ok(1, &format!("docker -c berth load -i {}", Cell::image_archive("busybox").display()));
+    cell.ok(1, "docker -c berth run -d --pull=never --name web --restart always busybox forever");
+    cell.ok(1, "berth context create --user bob --file $COMMON/bob.tar");
+    cell.ok(3, "docker context import bob $COMMON/bob.tar");
+
+    let is_whole = r"status=$(berth status || true); echo $status; [[ $status =~ 3\ of\ 3\ up.*3\ connected ]]";
+    for n in [3, 2, 1] {
+        cell.ok(n, &format!("umount --lazy {new}"));
+        cell.ok(n, "systemctl restart berth-{scheduler,keeper,switch,node}.service");
+        cell.until(1, is_whole);
+    }
+    cell.until(1, "berth get risks | grep ca-key");
+    cell.ok(1, "berth ca share --dns-name berth.example");
+    cell.until(1, "risks=$(berth get risks); [[ $risks != *ca-key* ]]");
+    cell.until(1, "berth status");
+    cell.ok(3, "docker -c bob ps | grep web");
+    refused(&cell.run(1, "berth user remove bob"), "berth ca revoke");
+
+    cell.cut_power(1);
+    cell.until(2, "berth status | grep 'h1 .*dead'");
+    cell.ok(2, "echo 10.84.65.3 berth.example > /etc/hosts; berth context create --admin");
+    cell.until(2, "docker -c berth ps | grep ' Up .*web'");
+    let joins = join_commands(&cell.ok(2, "berth init"));
+    cell.erase(1);
+    cell.boot(1);
+    cell.mount_nas(1);
+    cell.ok(1, &format!("{}; {} {shared}", joins[1], joins[2]));
+    cell.until(1, is_whole);
 }

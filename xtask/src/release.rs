@@ -17,9 +17,8 @@ use crate::process::{self, succeed};
 /// The commit of the newest release. CONTRIBUTING.md lists the other steps for a new release.
 const PREVIOUS: &str = "85e4e922a4492c30b1acaec0f68dfed80c0236f2";
 
-/// The only test that needs the previous release's binary.
-pub const TEST: &str =
-    "berth-tests::whole rolling_upgrade::rolling_upgrade_under_load_loses_no_acknowledged_write";
+/// The start of the names of the tests that need the previous release's binary.
+pub const TEST: &str = "berth-tests::whole rolling_upgrade::";
 
 /// Returns the path of the previous release's binary, and builds it if it is not cached.
 pub fn previous(repository: &Path, cache: &Cache) -> Result<OsString> {

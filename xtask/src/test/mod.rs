@@ -192,7 +192,7 @@ fn run(
         Work::DocTests => succeed(&mut workspace.dev(&["test", "--workspace", "--doc", "--quiet"])),
         Work::Tests(tests) => {
             let selected = runner.list(tests)?;
-            if selected.contains(release::TEST) {
+            if selected.iter().any(|test| test.starts_with(release::TEST)) {
                 let previous = release::previous(&workspace.root, &Cache::open()?)?;
                 environment.push(("BERTH_PREVIOUS".to_owned(), previous));
             }
