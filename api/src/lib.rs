@@ -13,7 +13,7 @@
 mod compat;
 
 pub use berth_api_operations::listener::{Listener, ServeError, Serving};
-pub use berth_api_operations::{SharedState, audit, controllers, listener, translate};
+pub use berth_api_operations::{Operations, SharedState, audit, controllers, listener, translate};
 pub use berth_api_v1 as v1;
 
 /// The Docker endpoint.

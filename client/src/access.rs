@@ -72,14 +72,6 @@ fn is_remote_plaintext(server: &str) -> bool {
     !(host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback()))
 }
 
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl Client {
-    pub fn showing(self, token: &Credential) -> Result<Self, ClientError> {
-        self.with_token(token)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

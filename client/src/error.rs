@@ -163,11 +163,3 @@ const CERTIFICATE_ALERTS: [AlertDescription; 7] = [
     AlertDescription::UnknownCA,
     AlertDescription::AccessDenied,
 ];
-
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl ClientError {
-    pub fn is_of_the_server(&self) -> bool {
-        self.is_server_unavailable()
-    }
-}

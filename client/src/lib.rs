@@ -20,6 +20,7 @@ mod backup;
 mod calls;
 mod cell_plan;
 mod clusters;
+mod compat;
 mod containers;
 mod credentials;
 mod error;

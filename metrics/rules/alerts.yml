@@ -177,6 +177,12 @@ groups:
         annotations:
           summary: "The planner of {{ $labels.cell }} has made decisions that validation rejects."
           runbook: docs/runbook.md#berthplannerdisagreement
+      - alert: BerthControllerPanicked
+        expr: sum by (cell, controller) (increase(berth_controller_panics_total[1h])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "The {{ $labels.controller }} controller of {{ $labels.cell }} has panicked."
+          runbook: docs/runbook.md#berthcontrollerpanicked
       - alert: BerthSchedulerDiskLow
         expr: max by (cell, replica) (berth_data_low) == 1
         labels: {severity: critical}

@@ -365,6 +365,20 @@ tests:
             exp_annotations:
               summary: The planner of c has made decisions that validation rejects.
               runbook: docs/runbook.md#berthplannerdisagreement
+  - name: BerthControllerPanicked
+    interval: 1m
+    input_series:
+      - {series: 'berth_controller_panics_total{cell="c",controller="services"}', values: '0x4 1x25'}
+      - {series: 'berth_controller_panics_total{cell="c",controller="image_gc"}', values: '0x30'}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: BerthControllerPanicked}
+      - eval_time: 20m
+        alertname: BerthControllerPanicked
+        exp_alerts:
+          - exp_labels: {cell: 'c', controller: 'services', severity: 'warning'}
+            exp_annotations:
+              summary: The services controller of c has panicked.
+              runbook: docs/runbook.md#berthcontrollerpanicked
   - name: BerthSchedulerDiskLow
     interval: 1m
     input_series:

@@ -3,6 +3,7 @@
 //! Guarantees: `route` is always a path template, and `method` is always a method of a known route.
 //! The number of series does not grow with clients or containers.
 
+use crate::controllers::ControllerMetrics;
 use crate::renamed::{Renamed, STREAM_OPERATIONS};
 use prometheus::{
     HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
@@ -56,12 +57,14 @@ pub struct ApiMetrics {
     volume_jobs: IntCounterVec,
     /// Volumes whose scheduled snapshot or backup is overdue.
     pub volumes_overdue: IntGauge,
+    pub controllers: ControllerMetrics,
 }
 
 impl ApiMetrics {
     /// Creates and registers the metrics. Fails if they are already registered.
     pub fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
         let metrics = Self {
+            controllers: ControllerMetrics::register(registry)?,
             requests: IntCounterVec::new(
                 Opts::new(
                     "berth_api_requests_total",

@@ -104,18 +104,6 @@ impl CloneMetrics {
     }
 }
 
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl CloneMetrics {
-    pub fn began_cold(&self, reason: &str) {
-        self.record_cold_boot(reason)
-    }
-
-    pub fn began(&self, boot: &str) {
-        self.record_boot(boot)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

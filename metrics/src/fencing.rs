@@ -121,11 +121,3 @@ impl FencingMetrics {
         }
     }
 }
-
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl FencingMetrics {
-    pub fn standing_is(&self, standing: &str) {
-        self.set_connectivity(standing)
-    }
-}

@@ -12,6 +12,7 @@ pub mod bundled;
 pub mod certificate;
 pub mod clones;
 mod compat;
+pub mod controllers;
 pub mod disk;
 pub mod exposition;
 pub mod fencing;

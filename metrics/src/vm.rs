@@ -388,14 +388,6 @@ impl PerVmMetrics {
     }
 }
 
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl VmMetrics {
-    pub fn began(&self, outcome: &str) {
-        self.record_start(outcome)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,6 +1,15 @@
 //! Released paths of public items that have moved or were renamed. Each module `in_a_b` here is
 //! re-exported, hidden, by the module `a::b` of this crate. New code uses the current paths.
 
+use crate::availability::Locks;
+use crate::cluster::datastore::DatastoreFault;
+use crate::cluster::host::HostFacts;
+use crate::network::{Attachments, Nic, Subnet6, Trust};
+use crate::session::Schedulers;
+use crate::volume::JobState;
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, Ipv6Addr};
+
 pub mod in_root {
     pub use crate::auth::token;
     pub use crate::cluster::cpu;
@@ -85,7 +94,8 @@ pub mod in_handover {
 
 pub mod in_mobility {
     pub use crate::mobility::{
-        MigrationBlocker as Obstacle, MigrationOutcome as Outcome, MigrationReason as Reason,
+        MigrationBlocker as Obstacle, MigrationMode as Manner, MigrationOutcome as Outcome,
+        MigrationReason as Reason,
     };
 }
 
@@ -108,4 +118,73 @@ pub mod in_availability_witness {
         HostConnectivity as Standing, LeaseObservation as Sighting, LeaseStatus as LeaseSeen,
         LeaseWatch as Watch, WatchedLease as Watched,
     };
+}
+
+pub mod in_files {
+    pub use crate::files::CP_WHILE_STOPPED_LABEL as OFFLINE_COPIES_LABEL;
+}
+
+#[doc(hidden)]
+impl crate::FeatureLevel {
+    pub const OFFLINE_COPIES: Self = Self::CP_WHILE_STOPPED;
+}
+
+#[doc(hidden)]
+impl crate::container::guest_operation::GuestOperation {
+    pub const fn is_offline_copy(&self) -> bool {
+        self.is_cp_while_stopped()
+    }
+}
+
+#[doc(hidden)]
+impl Locks {
+    pub fn tell(self, labels: &mut BTreeMap<String, String>, datastore: &str) {
+        self.write_labels(labels, datastore)
+    }
+
+    pub fn told(labels: &BTreeMap<String, String>, datastore: &str) -> Locks {
+        Self::from_labels(labels, datastore)
+    }
+}
+
+#[doc(hidden)]
+impl HostFacts {
+    pub fn datastore_troubles(&self) -> impl Iterator<Item = (&str, DatastoreFault)> {
+        self.datastore_faults()
+    }
+}
+
+#[doc(hidden)]
+impl Attachments {
+    pub fn way_out(&self) -> Option<&Nic> {
+        self.default_route_nic()
+    }
+}
+
+#[doc(hidden)]
+impl Trust {
+    pub const fn goes_out(self) -> bool {
+        self.allows_outbound()
+    }
+}
+
+#[doc(hidden)]
+impl Subnet6 {
+    pub fn whose(&self, address: Ipv6Addr) -> Option<Ipv4Addr> {
+        self.embedded_ipv4(address)
+    }
+}
+
+#[doc(hidden)]
+impl Schedulers {
+    pub fn says_no_more_than(&self, sent: &Schedulers) -> bool {
+        self.has_same_content(sent)
+    }
+}
+
+#[doc(hidden)]
+impl JobState {
+    pub const fn goes_on(&self) -> bool {
+        self.is_in_progress()
+    }
 }

@@ -73,7 +73,7 @@ impl FeatureLevel {
     pub const SYSTEM_VMS: FeatureLevel = FeatureLevel(9);
     /// From this level, the files of any shared volume can be accessed while its file server is not
     /// running, and bind mounts store their source paths with symlinks unresolved.
-    pub const OFFLINE_COPIES: FeatureLevel = FeatureLevel(9);
+    pub const CP_WHILE_STOPPED: FeatureLevel = FeatureLevel(9);
     /// New clusters check CPU flags, and give guests the mitigation flags that all hosts support.
     /// VMs can migrate to newer RHEL machine types.
     pub const CPU_FLAGS: FeatureLevel = FeatureLevel(9);

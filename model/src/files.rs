@@ -25,7 +25,7 @@ pub const TREE: &str = "files";
 pub const FILES_LABEL: &str = "berth.files";
 /// Label of hosts whose guests follow absolute symlinks in the source of a mount, and support
 /// `docker cp` into the mounts of a stopped container. The value is [`crate::volume::KNOWN`].
-pub const OFFLINE_COPIES_LABEL: &str = "berth.offline-copies";
+pub const CP_WHILE_STOPPED_LABEL: &str = "berth.offline-copies";
 /// Label of hosts whose nodes support [`FilesOperation::NotifyWatchers`]. The value is
 /// [`crate::volume::KNOWN`].
 pub const WATCHERS_LABEL: &str = "berth.file-watchers";
@@ -345,6 +345,9 @@ impl PushReport {
         self.roots.extend(other.roots);
     }
 }
+
+#[doc(hidden)]
+pub use crate::compat::in_files::*;
 
 #[cfg(test)]
 mod tests {

@@ -17,12 +17,14 @@ pub use crate::compat::in_mobility::*;
 pub struct Move {
     pub container: ContainerId,
     pub to: HostId,
-    pub manner: Manner,
+    pub manner: MigrationMode,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "kebab-case")]
-pub enum Manner {
+// Generated clients name their type after the schema.
+#[schemars(rename = "Manner")]
+pub enum MigrationMode {
     /// The container VM keeps running.
     Live,
     /// The container VM is stopped, and started on the target. Of a container VM that is not running, only
@@ -78,7 +80,7 @@ pub struct Migration {
     pub cluster: ClusterId,
     pub from: HostId,
     pub to: HostId,
-    pub manner: Manner,
+    pub manner: MigrationMode,
     pub reason: MigrationReason,
     pub since: Timestamp,
     /// `address:port` of the target node's stream listener. This field, `bandwidth` and `seconds`
@@ -242,12 +244,12 @@ impl MigrationBlocker {
     }
 }
 
-impl Manner {
+impl MigrationMode {
     /// Returns the name used in the API, metrics and logs.
     pub const fn name(self) -> &'static str {
         match self {
-            Manner::Live => "live",
-            Manner::Cold => "cold",
+            MigrationMode::Live => "live",
+            MigrationMode::Cold => "cold",
         }
     }
 }

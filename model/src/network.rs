@@ -344,21 +344,6 @@ impl fmt::Display for PublishedPort {
     }
 }
 
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl Attachments {
-    pub fn way_out(&self) -> Option<&Nic> {
-        self.default_route_nic()
-    }
-}
-
-#[doc(hidden)]
-impl Trust {
-    pub const fn goes_out(self) -> bool {
-        self.allows_outbound()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -51,6 +51,8 @@ pub enum SchedulerProblem {
     /// The next two are risks at most, depending on the other schedulers.
     NoAuthorityKey,
     BackupsLocal,
+    /// The named controller has panicked within the last hour.
+    ControllerPanicked(String),
 }
 
 /// The largest recent step of the cell's time. It was a wrong clock if the time later returns into it.

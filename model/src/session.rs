@@ -155,11 +155,3 @@ impl Schedulers {
         self.cell != held.cell || (self.incarnation, self.as_of) >= (held.incarnation, held.as_of)
     }
 }
-
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl Schedulers {
-    pub fn says_no_more_than(&self, sent: &Schedulers) -> bool {
-        self.has_same_content(sent)
-    }
-}

@@ -522,14 +522,6 @@ pub fn default_store_of(cluster: &str) -> String {
     format!("{DEFAULT_STORE}.{cluster}")
 }
 
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl JobState {
-    pub const fn goes_on(&self) -> bool {
-        self.is_in_progress()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,6 +1,28 @@
 //! Released paths of public items that have moved or were renamed. Each module `in_a_b` here is
 //! re-exported, hidden, by the module `a::b` of this crate. New code uses the current paths.
 
+use crate::keeper::decide::Keeper;
+use crate::networks::Networks;
+use crate::options::BlockedDestinations;
+use crate::output::{ReadPosition, Readers};
+use crate::session::{GenerationCheck, Outbox};
+use crate::vm::migration::state_machine::MigrationDecision;
+use crate::vm::migration::{MigrationRole, RunOwner};
+use crate::vm::{ExecHandle, InspectionMarker, VmError, VmHandle};
+use crate::volumes::backups::BackupStore;
+use crate::volumes::job_client::JobClient;
+use crate::volumes::mirror_copy::{CopyDirectory, MirrorCopy};
+use berth_metrics::node::NodeMetrics;
+use berth_model::availability::witness::HostConnectivity;
+use berth_model::container::exec::ToExec;
+use berth_model::network::{DirectoryUpdate, SwitchAddress};
+use berth_model::{Bytes, EndpointId, ExecStatus, Fact, HostId, Shares};
+use berth_node_base::clock::Millis;
+use berth_node_switch::SwitchInfo;
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+
 pub mod in_root {
     pub use berth_node_base::{BUILD, clock, control, mounts};
     pub mod datastore {
@@ -193,4 +215,168 @@ pub mod in_vm_migration {
 
 pub mod in_witness_judge {
     pub use crate::witness::judge::{LeaseJudge as Judge, LeaseReading as Reading};
+}
+
+#[doc(hidden)]
+impl Keeper {
+    pub fn hear(&mut self, standing: HostConnectivity, lease_ms: Option<Millis>, now: Millis) {
+        self.record_heartbeat(standing, lease_ms, now)
+    }
+}
+
+#[doc(hidden)]
+impl Networks {
+    pub fn close_off(&self, closed: &BlockedDestinations) {
+        self.block_destinations(closed)
+    }
+
+    pub fn close(&self, schedulers: &BTreeMap<u64, SocketAddr>) {
+        self.block_schedulers(schedulers)
+    }
+
+    pub fn learn(&self, update: DirectoryUpdate) {
+        self.update_directory(update)
+    }
+
+    pub async fn moved(&self, known: Option<SwitchAddress>) {
+        self.wait_for_address_change(known).await
+    }
+
+    pub fn introduction(&self) -> Option<SwitchInfo> {
+        self.switch_info()
+    }
+
+    pub async fn introduced(&self) {
+        self.wait_for_switch().await
+    }
+
+    pub async fn attend(self, metrics: NodeMetrics) {
+        self.run(metrics).await
+    }
+}
+
+#[doc(hidden)]
+impl Readers {
+    pub fn need_from(&self, length: u64, max_lag: u64) -> u64 {
+        self.oldest_needed_offset(length, max_lag)
+    }
+}
+
+#[doc(hidden)]
+impl ReadPosition {
+    pub fn come_to(&self, offset: u64) {
+        self.advance_to(offset)
+    }
+}
+
+#[doc(hidden)]
+impl GenerationCheck {
+    pub fn told(&mut self) {
+        self.roll_call_committed()
+    }
+}
+
+#[doc(hidden)]
+impl Outbox {
+    pub fn keep(&mut self, last: u64) -> usize {
+        self.acknowledge(last)
+    }
+}
+
+#[doc(hidden)]
+impl InspectionMarker {
+    pub fn beat(&mut self) -> bool {
+        self.refresh()
+    }
+}
+
+#[doc(hidden)]
+impl ExecHandle {
+    pub fn standing(&self) -> ExecStatus {
+        self.status()
+    }
+
+    pub async fn say(&self, to_exec: ToExec) -> Result<(), VmError> {
+        self.send(to_exec).await
+    }
+}
+
+#[doc(hidden)]
+impl VmHandle {
+    pub async fn left_for(&self) -> Option<HostId> {
+        self.migration_target().await
+    }
+}
+
+#[doc(hidden)]
+impl VmHandle {
+    pub async fn tell(&self, fact: Fact) {
+        self.report_fact(fact).await
+    }
+
+    pub async fn went_to(&self) -> Option<HostId> {
+        self.migrated_to().await
+    }
+
+    pub fn whereabouts(&self) -> RunOwner {
+        self.owner()
+    }
+
+    pub fn is_ours(&self, is_ours: bool) {
+        self.set_is_ours(is_ours)
+    }
+
+    pub fn weigh(&self, shares: Shares) {
+        self.set_cpu_shares(shares)
+    }
+}
+
+#[doc(hidden)]
+impl MigrationRole {
+    pub fn whereabouts(&self, decision: MigrationDecision) -> RunOwner {
+        self.owner_after(decision)
+    }
+}
+
+#[doc(hidden)]
+impl BackupStore {
+    pub async fn check_room(&self, endpoint: EndpointId) -> Result<(), String> {
+        self.check_manual_limit(endpoint).await
+    }
+}
+
+#[doc(hidden)]
+impl JobClient {
+    pub async fn while_there<T>(
+        &self,
+        work: impl Future<Output = Result<T, String>>,
+    ) -> Result<T, String> {
+        self.until_disconnected(work).await
+    }
+
+    pub fn tell(&self, done: Bytes, total: Bytes) {
+        self.report_progress(done, total)
+    }
+}
+
+pub mod in_volumes_mirror_copy {
+    pub use crate::volumes::mirror_copy::mark_arrived as has_arrived;
+}
+
+#[doc(hidden)]
+impl CopyDirectory {
+    pub fn give_up(self) -> io::Result<()> {
+        self.discard()
+    }
+}
+
+#[doc(hidden)]
+impl MirrorCopy {
+    pub fn make_room(self) -> io::Result<CopyDirectory> {
+        self.create_directory()
+    }
+
+    pub fn leaves(&self) -> io::Result<()> {
+        self.mark_leaving()
+    }
 }

@@ -19,7 +19,7 @@ use berth_model::container::device::DEVICES_LABEL;
 use berth_model::container::disk_limits::DISK_LIMITS_LABEL;
 use berth_model::disk_copy::COPIES_DISKS_LABEL;
 use berth_model::file_disk::FILE_DISKS_LABEL;
-use berth_model::files::{FILES_LABEL, OFFLINE_COPIES_LABEL, WATCHERS_LABEL};
+use berth_model::files::{CP_WHILE_STOPPED_LABEL, FILES_LABEL, WATCHERS_LABEL};
 use berth_model::migration::{MIGRATES_LABEL, MIRRORS_LABEL, MOVES_DISKS_LABEL};
 use berth_model::monitoring::METRICS_LABEL;
 use berth_model::network::{
@@ -147,7 +147,7 @@ impl FactsCollector {
         labels.insert(SHARED_VOLUMES_LABEL.to_owned(), KNOWN.to_owned());
         labels.insert(FILES_LABEL.to_owned(), KNOWN.to_owned());
         labels.insert(DISK_LIMITS_LABEL.to_owned(), KNOWN.to_owned());
-        labels.insert(OFFLINE_COPIES_LABEL.to_owned(), KNOWN.to_owned());
+        labels.insert(CP_WHILE_STOPPED_LABEL.to_owned(), KNOWN.to_owned());
         labels.insert(WATCHERS_LABEL.to_owned(), KNOWN.to_owned());
         labels.insert(FILE_DISKS_LABEL.to_owned(), KNOWN.to_owned());
         labels.insert(SECRET_FILES_LABEL.to_owned(), KNOWN.to_owned());

@@ -328,38 +328,6 @@ fn socket_ids(run_directory: &Path) -> BTreeSet<String> {
     runs.filter_map(|run| nic_socket::socket_id_in(&run.path())).collect()
 }
 
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl Networks {
-    pub fn close_off(&self, closed: &BlockedDestinations) {
-        self.block_destinations(closed)
-    }
-
-    pub fn close(&self, schedulers: &BTreeMap<u64, SocketAddr>) {
-        self.block_schedulers(schedulers)
-    }
-
-    pub fn learn(&self, update: DirectoryUpdate) {
-        self.update_directory(update)
-    }
-
-    pub async fn moved(&self, known: Option<SwitchAddress>) {
-        self.wait_for_address_change(known).await
-    }
-
-    pub fn introduction(&self) -> Option<SwitchInfo> {
-        self.switch_info()
-    }
-
-    pub async fn introduced(&self) {
-        self.wait_for_switch().await
-    }
-
-    pub async fn attend(self, metrics: NodeMetrics) {
-        self.run(metrics).await
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

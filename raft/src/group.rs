@@ -172,11 +172,3 @@ impl ReplicaHandle {
         Group { leader: status.leader, commit: status.commit, members, seen: BTreeMap::new() }
     }
 }
-
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl GroupError {
-    pub fn passes(&self) -> bool {
-        self.is_transient()
-    }
-}

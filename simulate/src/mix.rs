@@ -157,18 +157,6 @@ fn equal_hosts(mix: &Mix, hosts: u32, vms: u32, fill: Permille) -> Resources {
     Resources { cpu, memory }
 }
 
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl Mix {
-    pub fn wish(&self, number: u64) -> Arc<PlacementSpec> {
-        self.spec(number)
-    }
-
-    pub fn made_up() -> Mix {
-        Self::synthetic()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

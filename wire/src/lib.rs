@@ -14,7 +14,6 @@
 
 pub mod channel;
 pub mod codec;
-#[cfg(feature = "tls")]
 mod compat;
 pub mod envelope;
 pub mod frame;

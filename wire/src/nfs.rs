@@ -39,9 +39,8 @@ fn ping_address(address: SocketAddr, timeout: Duration) -> io::Result<()> {
     }
 }
 
-// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
-pub use self::ping as ask;
+pub use crate::compat::in_nfs::*;
 
 #[cfg(test)]
 mod tests {

@@ -4,22 +4,23 @@
 //! A tenant's credential selects the tenant's own endpoint. A cell-wide credential selects the
 //! endpoint in the `Berth-Endpoint` header, or else the configured default.
 
-use super::Docker;
 use super::answer::Answer;
 use super::error::DockerError;
 use super::peer::Peer;
 use super::routes::Endpoint;
 use super::upload::Upload;
+use berth_api_operations::Operations;
 use berth_api_operations::access::{self, Caller, Claim, Denied, RequiredAccess, Slot};
 use berth_api_operations::audit::{AuditRecord, LateOutcome};
 use berth_model::Access;
 use berth_model::view::SYSTEM_ENDPOINT;
 use berth_scheduler::Consistency;
 use hyper::Request;
+use std::sync::Arc;
 
 const ENDPOINT_HEADER: &str = "berth-endpoint";
 /// Maximum number of connections per tenant: a quarter of the server's connections.
-const TENANT_CONNECTIONS_MAX: usize = super::server::CONNECTIONS_MAX / 4;
+const TENANT_CONNECTIONS_MAX: usize = CONNECTIONS_MAX / 4;
 /// Query parameters that name objects. Other parameters may hold secrets and are not audited.
 const OBJECT_PARAMETERS: [&str; 7] =
     ["name", "names", "container", "fromImage", "repo", "tag", "path"];
@@ -127,3 +128,15 @@ pub(super) fn finish(mut record: AuditRecord, answer: &Answer) {
         None => record.finish(status),
     }
 }
+
+/// Server state shared by all Docker API requests.
+pub struct Docker {
+    pub operations: Arc<Operations>,
+    /// The default endpoint.
+    pub endpoint: String,
+}
+
+/// Maximum number of open connections, including hijacked connections. Excess connections are
+/// closed immediately. The unauthenticated connections of one IP address are limited to half of
+/// this number.
+pub const CONNECTIONS_MAX: usize = 8192;

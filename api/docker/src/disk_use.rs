@@ -2,12 +2,11 @@
 
 use super::answer::{self, Answer};
 use super::call::Call;
-use super::containers::show::inspect_context;
+use super::containers::show::{add_sizes, inspect_context};
 use super::error::DockerError;
 use super::volumes;
-use berth_api_operations::View;
 use berth_api_operations::clock;
-use berth_api_operations::containers::sizes::{Sizes, sizes};
+use berth_api_operations::containers::sizes::sizes;
 use berth_api_operations::translate::container::listing;
 use berth_api_operations::translate::image;
 use berth_model::{ContainerVm, Volume};
@@ -78,12 +77,4 @@ pub(super) async fn show(call: &Call) -> Result<Answer, DockerError> {
         body.insert("BuildCache".to_owned(), records);
     }
     Ok(answer::json(StatusCode::OK, &Value::Object(body)))
-}
-
-/// Adds `SizeRw` and `SizeRootFs` to a container's JSON, if its size is known.
-pub(super) fn add_sizes(line: &mut Value, view: &View, vm: &ContainerVm, sizes: &Sizes) {
-    let Some(layer_size) = sizes.get(&vm.id) else { return };
-    let image = view.fleet.image(view.endpoint, vm.spec.image).map_or(0, |image| image.size.0);
-    line["SizeRw"] = json!(layer_size.0);
-    line["SizeRootFs"] = json!(layer_size.0 + image);
 }

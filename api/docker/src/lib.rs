@@ -16,8 +16,10 @@ mod admission;
 mod answer;
 mod build;
 mod call;
+mod compat;
 mod containers;
 mod disk_use;
+mod dispatch;
 mod error;
 mod events;
 mod files;
@@ -41,6 +43,7 @@ mod takeover;
 mod upload;
 mod volumes;
 
+use admission::Docker;
 use berth_api_operations::Operations;
 use berth_api_operations::SharedState;
 use berth_api_operations::listener::{Listener, ServeError, Serving};
@@ -62,32 +65,27 @@ pub struct Options {
     pub registries: Vec<String>,
 }
 
-/// Server state shared by all Docker API requests.
-struct Docker {
-    operations: Arc<Operations>,
-    /// The default endpoint.
-    endpoint: String,
-}
-
 /// Serves the Docker API of all endpoints. `tls` is this scheduler's identity, which is used to
 /// connect to nodes whether or not the listener requires TLS.
-pub async fn serve(
-    options: Options,
-    scheduler: Scheduler,
-    tls: Tls,
-    metrics: ApiMetrics,
-) -> Result<Serving, ServeError> {
-    serve_with(options, Arc::default(), scheduler, tls, metrics).await
-}
-
-/// Like [`serve`], but takes the state that the Docker API shares with berth's `/v1` HTTP API.
-pub async fn serve_with(
+///
+/// The caller must [start the controllers](Operations::start_controllers) with the same `shared`.
+pub async fn listen(
     options: Options,
     shared: Arc<SharedState>,
     scheduler: Scheduler,
     tls: Tls,
     metrics: ApiMetrics,
 ) -> Result<Serving, ServeError> {
+    Ok(bind(options, shared, scheduler, tls, metrics).await?.0)
+}
+
+async fn bind(
+    options: Options,
+    shared: Arc<SharedState>,
+    scheduler: Scheduler,
+    tls: Tls,
+    metrics: ApiMetrics,
+) -> Result<(Serving, Arc<Operations>), ServeError> {
     let (stop, stopped) = watch::channel(false);
     shared.registries.get_or_init(|| options.registries);
     let operations = Operations::new(shared.clone(), scheduler, tls.clone(), metrics, stopped);
@@ -95,6 +93,8 @@ pub async fn serve_with(
     let has_tls = options.listener.tls;
     let serving = server::start(options.listener, docker, tls, stop).await?;
     shared.docker.get_or_init(|| Listener { address: serving.address(), tls: has_tls });
-    operations.start_controllers();
-    Ok(serving)
+    Ok((serving, operations))
 }
+
+#[doc(hidden)]
+pub use compat::{serve, serve_with};

@@ -3,8 +3,8 @@
 //! Uses hyper instead of actix-web, because attach hijacks the connection (see `takeover`), which
 //! actix-web does not allow.
 
-use super::Docker;
-use super::call;
+use super::admission::{CONNECTIONS_MAX, Docker};
+use super::dispatch;
 use super::peer::Peer;
 use super::request_line;
 use super::takeover;
@@ -26,10 +26,6 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 
-/// Maximum number of open connections, including hijacked connections. Excess connections are
-/// closed immediately. The unauthenticated connections of one IP address are limited to half of
-/// this number.
-pub(super) const CONNECTIONS_MAX: usize = 8192;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for the first request on a new connection.
 const FIRST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -148,7 +144,8 @@ where
         first.notify_one();
         request.extensions_mut().insert(takeover.clone());
         Box::pin(async move {
-            let mut response = call::answer(docker, peer.clone(), request.map(Upload::new)).await;
+            let mut response =
+                dispatch::serve_request(docker, peer.clone(), request.map(Upload::new)).await;
             if !takeover.is_requested() {
                 answered.notify(length);
             }

@@ -33,8 +33,8 @@ pub struct Operations {
 }
 
 impl Operations {
-    /// `tls` is this scheduler's identity towards nodes. Servers with a common `shared` have common
-    /// controllers, which stop with the first of those servers. Start them once the server listens.
+    /// `tls` is this scheduler's identity towards nodes. Values with a common `shared` have common
+    /// controllers, which follow the `stop` of the first value.
     pub fn new(
         shared: Arc<SharedState>,
         scheduler: Scheduler,

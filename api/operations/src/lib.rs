@@ -22,6 +22,7 @@ pub mod access;
 pub mod audit;
 pub mod builder;
 pub mod clock;
+mod compat;
 pub mod containers;
 mod context;
 pub mod controllers;

@@ -23,7 +23,7 @@ pub struct SharedState {
     /// Allowed registries for endpoints without their own allow-list. Set from the Docker API's
     /// options, so that API must be served first. Unset or empty allows all registries.
     pub registries: OnceLock<Vec<String>>,
-    /// The background controllers, which the first API to be served creates.
+    /// The background controllers, which the first `Operations` creates.
     pub(crate) controllers: std::sync::Mutex<Weak<Controllers>>,
     start_turns: DashMap<EndpointId, Arc<Mutex<()>>>,
 }

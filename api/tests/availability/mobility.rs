@@ -5,7 +5,7 @@ use berth_client::view::{HostPatch, MigrationsView};
 use berth_client::view::{LeavingState, MigrationRequest, MigrationView, ShutdownRequest};
 use berth_model::availability::ShutdownPolicy;
 use berth_model::cluster::host::DatastoreFacts;
-use berth_model::mobility::{Cause, Manner};
+use berth_model::mobility::{Cause, MigrationMode};
 use berth_model::volume::StorePlace;
 use berth_model::{Bytes, DatastoreId, FeatureLevel};
 
@@ -42,7 +42,10 @@ fn live_migration_keeps_epoch_and_cold_migration_raises_it() {
         for _ in 0..2 {
             let live = only(client.migrate("web", &anywhere, &once).await);
             assert_eq!((live.number, &*live.state, &*live.to), (1, "moved", "host-2"));
-            assert_eq!((live.manner, live.downtime_ms), (Manner::Live, Some(node::DOWNTIME_MS)));
+            assert_eq!(
+                (live.manner, live.downtime_ms),
+                (MigrationMode::Live, Some(node::DOWNTIME_MS))
+            );
         }
         assert_eq!(client.container_vm("web").await.unwrap().epoch, epoch);
 

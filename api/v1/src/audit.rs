@@ -1,11 +1,11 @@
 //! The audit log in `/v1`: which requests are recorded, and the operation that reads the log.
 
+use super::api::{Api, acquire_permit, newest};
 use super::call::Call;
 use super::errors::{Problem, ProblemKind};
 use super::operation::{Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
 use super::parameter::{Parameter, ParameterType, named};
-use super::request::{ConcernedEndpoint, newest};
-use super::{Api, acquire_permit};
+use super::request::ConcernedEndpoint;
 use super::{lookup, show};
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;

@@ -2,13 +2,13 @@
 //!
 //! An update preserves the fields that it omits, including concurrent changes by other clients.
 
+use super::api::newest;
 use super::call::Call;
-use super::clusters::gone;
-use super::errors::{Problem, ProblemKind};
+use super::errors::{Problem, ProblemKind, gone};
 use super::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
-use super::page::revision;
 use super::parameter::{CHANGE, Parameter, READ, WRITE, fields};
-use super::request::{WriteRequest, condition, newest, read_response, reading, write_response};
+use super::request::{WriteRequest, condition, read_response, reading, write_response};
+use super::revision::revision;
 use super::{lookup, show};
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;

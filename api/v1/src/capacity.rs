@@ -4,9 +4,9 @@
 use super::call::Call;
 use super::errors::{Problem, ProblemKind};
 use super::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
-use super::page::revision;
 use super::parameter::{Parameter, ParameterType};
 use super::request::reading;
+use super::revision::revision;
 use super::what_if::run_query;
 use super::{host_selector, lookup, resolve, show};
 use actix_web::HttpResponse;

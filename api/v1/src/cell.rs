@@ -3,9 +3,9 @@
 use super::call::Call;
 use super::errors::Problem;
 use super::operation::{Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
-use super::page::revision;
 use super::parameter::{CONSISTENCY, fields};
 use super::request::{read_response, reading};
+use super::revision::revision;
 use actix_web::HttpResponse;
 use berth_api_operations::access::RequiredAccess;
 use berth_model::view::{CellView, ReplicaView, RollCallView};

@@ -1,15 +1,18 @@
 //! Cluster operations: create, get, list, replace and remove.
 
+use super::api::newest;
 use super::call::Call;
-use super::errors::{Problem, ProblemKind};
+use super::errors::{Problem, ProblemKind, gone};
 use super::operation::{
     Body, Content, HttpMethod, Link, Operation, ResponseSpec, handler, schema_of,
 };
-use super::page::{Page, revision};
+use super::page::Page;
 use super::parameter::{BY_NAME, CHANGE, LIST, Parameter, READ, WRITE, fields};
+use super::policies::set_failover;
 use super::request::{
-    WriteRequest, condition, newest, read_response, reading, with_location, write_response,
+    WriteRequest, condition, read_response, reading, with_location, write_response,
 };
+use super::revision::revision;
 use super::settings::bodies::{ClusterBody, Put};
 use super::settings::objects;
 use super::settings::plan::{Plan, check_unconditional};
@@ -21,7 +24,6 @@ use berth_model::command::CommandBody;
 use berth_model::event::Subject;
 use berth_model::view::{ClusterRequest, ClusterView, FailoverRequest, ListView, bounds};
 use berth_model::{Access, ClusterId, EndpointId};
-use berth_scheduler::Fleet;
 
 const NAME: Parameter =
     Parameter::path("cluster", bounds::NAME, "Name or id of a cluster.", "main");
@@ -239,22 +241,6 @@ async fn put(call: Call) -> Result<HttpResponse, Problem> {
     }
     let response = write_response(StatusCode::CREATED, &etag.0, &view);
     Ok(with_location(response, &format!("/v1/clusters/{id}")))
-}
-
-/// Builds the command that sets a cluster's failover clusters. `None` allows any cluster.
-pub fn set_failover(
-    fleet: &Fleet,
-    cluster: ClusterId,
-    names: Option<&[String]>,
-) -> Result<CommandBody, Problem> {
-    let id_of = |name: &String| lookup::cluster(fleet, name).map(|cluster| cluster.id);
-    let clusters = names.map(|names| names.iter().map(id_of).collect::<Result<_, Problem>>());
-    Ok(CommandBody::SetFailoverClusters { cluster, clusters: clusters.transpose()? })
-}
-
-/// Returns the error for an object that a concurrent request removed.
-pub fn gone(kind: &str) -> Problem {
-    Problem::new(ProblemKind::Conflict, format!("the {kind} was removed by a concurrent request"))
 }
 
 async fn delete(call: Call) -> Result<HttpResponse, Problem> {

@@ -1,16 +1,18 @@
 //! The networks to which an endpoint's container VMs can attach. Its operators create and remove
 //! the overlay networks. `container_networks` has the external networks.
 
+use super::api::newest;
+use super::errors::gone;
+use super::revision::revision;
 use crate::call::Call;
-use crate::clusters::gone;
 use crate::endpoints::NAME as ENDPOINT;
 use crate::errors::{OPERATION_PROBLEMS, Problem};
 use crate::operation::{
     Body, Content, HttpMethod, Operation, REMOVED, ResponseSpec, handler, schema_of,
 };
-use crate::page::{Page, revision};
+use crate::page::Page;
 use crate::parameter::{BY_NAME, LIST, Parameter, READ, WRITE, fields};
-use crate::request::{WriteRequest, newest, read_response, reading, with_location, write_response};
+use crate::request::{WriteRequest, read_response, reading, with_location, write_response};
 use crate::{lookup, show};
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;

@@ -1,16 +1,20 @@
 //! Endpoints: tenants' Docker APIs, their defaults, quotas and usage.
 
+use super::api::newest;
 use super::call::Call;
-use super::clusters::gone;
-use super::errors::{Problem, ProblemKind};
+use super::endpoint_commands::{
+    Settings, check_name, defaults, disk_limits_command, docker_command, quota, settings_command,
+};
+use super::errors::{Problem, ProblemKind, gone};
 use super::operation::{
     Body, Content, HttpMethod, Link, Operation, ResponseSpec, handler, schema_of,
 };
-use super::page::{Page, revision};
+use super::page::Page;
 use super::parameter::{BY_NAME, CHANGE, LIST, Parameter, ParameterType, READ, WRITE, fields};
 use super::request::{
-    WriteRequest, condition, newest, read_response, reading, with_location, write_response,
+    WriteRequest, condition, read_response, reading, with_location, write_response,
 };
+use super::revision::revision;
 use super::settings::bodies::{EndpointBody, Put};
 use super::settings::objects;
 use super::settings::plan::{Plan, check_unconditional};
@@ -18,17 +22,14 @@ use super::{lookup, show};
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
 use berth_api_operations::access::RequiredAccess;
-use berth_model::builder;
 use berth_model::command::{CommandBody, Condition};
-use berth_model::endpoint::{EndpointDefaults, PLACEMENT_LABELS, PRIVILEGED_LABEL};
+use berth_model::endpoint::EndpointDefaults;
 use berth_model::event::Subject;
 use berth_model::view::{
     DiskLimitsView, DockerSettings, EndpointDeletionView, EndpointPatch, EndpointRequest,
-    EndpointSettings, EndpointView, ListView, QuotaPatch, QuotaView, SYSTEM_ENDPOINT, bounds,
+    EndpointSettings, EndpointView, ListView, QuotaPatch, bounds,
 };
-use berth_model::{
-    Access, Bytes, Endpoint, EndpointId, Extension, MilliCpus, Quota, Record, Setting, SettingKind,
-};
+use berth_model::{Access, Bytes, Endpoint, EndpointId, MilliCpus, Quota};
 use berth_scheduler_core::fleet::Fleet;
 
 pub const NAME: Parameter =
@@ -291,16 +292,6 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
     Ok(with_location(response, &format!("/v1/endpoints/{id}")))
 }
 
-/// Refuses the reserved name for a new endpoint.
-pub fn check_name(name: &str) -> Result<(), Problem> {
-    if name != SYSTEM_ENDPOINT {
-        return Ok(());
-    }
-    let detail =
-        format!("the name `{SYSTEM_ENDPOINT}` is reserved for the cell itself; choose another");
-    Err(Problem::new(ProblemKind::NameTaken, detail).at("name"))
-}
-
 async fn put(call: Call) -> Result<HttpResponse, Problem> {
     let write = WriteRequest::read(&call);
     let body = call.body::<PutBody>()?.body;
@@ -350,37 +341,6 @@ async fn put_disk_limits(call: Call) -> Result<HttpResponse, Problem> {
     configure(&call, false, |_, endpoint| Ok(disk_limits_command(endpoint.id, body))).await
 }
 
-pub fn disk_limits_command(id: EndpointId, limits: DiskLimitsView) -> CommandBody {
-    let (set, remove) = if limits == DiskLimitsView::default() {
-        (Extension::EMPTY, vec![SettingKind::DiskLimits])
-    } else {
-        (Setting::DiskLimits(limits.into()).into(), Vec::new())
-    };
-    CommandBody::ChangeSettings { record: Record::Endpoint(id), set, remove }
-}
-
-/// Builds the command that changes the Docker settings that `body` has.
-pub fn docker_command(endpoint: &Endpoint, body: DockerSettings) -> CommandBody {
-    let text = |number: Option<u64>| number.map(|number| Some(number.to_string()));
-    let labels = [
-        (PRIVILEGED_LABEL, body.privileged.map(|allowed| allowed.then(|| true.to_string()))),
-        (builder::IMAGE_LABEL, body.builder_image.map(Some)),
-        (builder::CPU_LABEL, text(body.builder_cpu_millis)),
-        (builder::MEMORY_LABEL, text(body.builder_memory_bytes)),
-    ];
-    let labels = labels.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?)));
-    let mut labels: Vec<_> = labels.collect();
-    if labels.is_empty() {
-        // Use the older command `SetPlacementLabels` when it suffices, because a cell that is being
-        // upgraded may not support `SetEndpointLabels` yet.
-        let shown = body.placement_labels.unwrap_or(endpoint.shows_placement_labels());
-        return CommandBody::SetPlacementLabels { endpoint: endpoint.id, shown };
-    }
-    let hidden = body.placement_labels.map(|shown| (!shown).then(|| false.to_string()));
-    labels.extend(hidden.map(|value| (PLACEMENT_LABELS.to_owned(), value)));
-    CommandBody::SetEndpointLabels { endpoint: endpoint.id, labels }
-}
-
 /// The maximum number of attempts to patch an endpoint when other clients change it concurrently.
 const PATCH_ATTEMPTS_MAX: u32 = 5;
 
@@ -413,19 +373,6 @@ pub async fn configure_with_retries(
     }
 }
 
-/// An endpoint's defaults, its quota, and `cold_boot` if the client specified it.
-type Settings = (EndpointDefaults, Quota, Option<bool>);
-
-/// Builds the command that applies the settings. The command depends only on the request, so a
-/// retry builds an identical command. Without `cold_boot`, uses a command that replicas of an older
-/// release also accept.
-pub fn settings_command(id: EndpointId, (defaults, quota, cold_boot): Settings) -> CommandBody {
-    match cold_boot {
-        None => CommandBody::ConfigureEndpoint { id, defaults, quota },
-        Some(cold_boot) => CommandBody::SetUpEndpoint { id, defaults, quota, cold_boot },
-    }
-}
-
 /// Submits the command for the endpoint in the path. With `require_unchanged`, the command fails if
 /// the endpoint has changed since the command was computed.
 async fn configure(
@@ -449,24 +396,6 @@ async fn configure(
     let endpoint = fleet.endpoint(id).ok_or_else(|| gone("endpoint"))?;
     let etag = revision(&fleet, endpoint.meta.modified);
     Ok(write_response(StatusCode::OK, &etag.0, &show::endpoint(&fleet, endpoint)))
-}
-
-pub fn defaults(body: &EndpointSettings) -> EndpointDefaults {
-    let default = EndpointDefaults::default();
-    EndpointDefaults {
-        cpu: body.default_cpu_millis.map_or(default.cpu, MilliCpus),
-        memory: body.default_memory_bytes.map_or(default.memory, Bytes),
-        disk: body.default_disk_bytes.map_or(default.disk, Bytes),
-    }
-}
-
-pub fn quota(body: &QuotaView) -> Quota {
-    Quota {
-        cpu: body.cpu_millis.map(MilliCpus),
-        memory: body.memory_bytes.map(Bytes),
-        disk: body.disk_bytes.map(Bytes),
-        containers: body.container_vms,
-    }
 }
 
 fn patched(endpoint: &Endpoint, patch: &EndpointPatch) -> Settings {
@@ -498,7 +427,7 @@ async fn delete(call: Call) -> Result<HttpResponse, Problem> {
     let subject = Subject::Endpoint(id);
     let condition = condition(&call, &reading.fleet, subject, endpoint.meta.modified)?;
     if call.flag("force") {
-        return super::endpoint_policy::purge(&call, id, condition).await;
+        return super::endpoint_purge::purge(&call, id, condition).await;
     }
     if call.flag("remove_volumes") {
         return Err(Problem::new(ProblemKind::Contradiction, "remove_volumes: requires `force`"));

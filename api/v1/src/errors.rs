@@ -11,7 +11,7 @@ use berth_api_operations::streams::StreamError;
 use berth_api_operations::translate::Invalid;
 use berth_api_operations::{Cause, ErrorKind, OperationError};
 use berth_model::view::{ExplanationView, ProblemView};
-use berth_model::{Explanation, Rejection};
+use berth_model::{Explanation, Filter, Rejection};
 use berth_scheduler::{Fleet, ReadError, SubmitError};
 use std::fmt;
 
@@ -359,10 +359,7 @@ impl Problem {
             Some(Cause::Read(error)) => return error.into(),
             Some(Cause::Denied(denied)) => return denied.into(),
             Some(Cause::NoRoom(explanation)) => {
-                return Problem {
-                    detail: message,
-                    ..super::container_vms::refused(fleet, &explanation)
-                };
+                return Problem { detail: message, ..refused(fleet, &explanation) };
             }
             Some(Cause::Stopping) => ProblemKind::Ending,
             None => match kind {
@@ -426,12 +423,20 @@ impl From<Invalid> for Problem {
     }
 }
 
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl ProblemKind {
-    pub fn passes(self) -> bool {
-        self.is_retryable()
+/// Returns the error for an object that a concurrent request removed.
+pub fn gone(kind: &str) -> Problem {
+    Problem::new(ProblemKind::Conflict, format!("the {kind} was removed by a concurrent request"))
+}
+
+/// Converts a placement refusal into an error: `QuotaExceeded` if the quota rejected every
+/// candidate, else `NoRoom`.
+pub fn refused(fleet: &Fleet, explanation: &Explanation) -> Problem {
+    let mut problem = Problem::no_room(fleet, explanation);
+    let by_quota = explanation.refused.get(&Filter::Quota).copied().unwrap_or(0);
+    if by_quota > 0 && by_quota == explanation.considered {
+        problem.kind = ProblemKind::QuotaExceeded;
     }
+    problem
 }
 
 #[cfg(test)]

@@ -98,11 +98,11 @@ async fn ready(call: Call) -> Result<HttpResponse, Problem> {
 const GROUP_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(1);
 
 async fn metrics(call: Call) -> Result<HttpResponse, Problem> {
-    let fleet = call.api.scheduler.replica().settled.then(|| super::request::newest(&call.api));
+    let fleet = call.api.scheduler.replica().settled.then(|| super::api::newest(&call.api));
     let api = call.api.clone();
     let group = match fleet {
         Some(_) => {
-            tokio::time::timeout(GROUP_TIMEOUT, Schedulers::group(&api)).await.ok().flatten()
+            tokio::time::timeout(GROUP_TIMEOUT, crate::replicas::status(&api)).await.ok().flatten()
         }
         None => None,
     };
@@ -117,7 +117,7 @@ async fn metrics(call: Call) -> Result<HttpResponse, Problem> {
         let fleet_metrics = fleet.map(gauges).transpose()?;
         Ok::<_, berth_metrics::Error>(process_metrics + &fleet_metrics.unwrap_or_default())
     };
-    let text = super::in_background(export)
+    let text = super::api::in_background(export)
         .await?
         .map_err(|error| Problem::new(ProblemKind::Internal, error.to_string()))?;
     Ok(HttpResponse::Ok().content_type(berth_metrics::exposition::CONTENT_TYPE).body(text))

@@ -1,15 +1,16 @@
 //! Host operations: get, list, maintenance, labels, forget, and stop waiting for a lost host after a
 //! restore.
 
+use super::api::newest;
 use super::call::Call;
-use super::clusters::gone;
-use super::errors::{Problem, ProblemKind};
+use super::errors::{Problem, ProblemKind, gone};
 use super::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
-use super::page::{Page, revision};
+use super::page::Page;
 use super::parameter::{
     BY_NAME, CHANGE, LIST, Parameter, ParameterType, READ, WRITE, fields, named,
 };
-use super::request::{WriteRequest, condition, newest, read_response, reading, write_response};
+use super::request::{WriteRequest, condition, read_response, reading, write_response};
+use super::revision::revision;
 use super::{host_selector, lookup, show};
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
@@ -258,7 +259,7 @@ async fn patch_all(call: Call) -> Result<HttpResponse, Problem> {
     let set = change(&call, &fleet, hosts.clone(), body)?;
     write.submit(&call.api, EndpointId::SYSTEM, "change hosts", set).await?;
     let fleet = newest(&call.api);
-    let view = super::in_background(move || HostsView {
+    let view = super::api::in_background(move || HostsView {
         cell: show::cell_name(&fleet),
         revision: revision(&fleet, fleet.index()),
         items: hosts

@@ -147,7 +147,7 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let fleet = &reading.fleet;
     let owner = lookup::asked_owner(&call, fleet)?;
     let image = lookup::image(fleet, owner, call.path("image"))?;
-    let etag = super::page::revision(fleet, image.meta.modified);
+    let etag = super::revision::revision(fleet, image.meta.modified);
     Ok(read_response(&call, &reading, &etag.0, &show::image(fleet, image)))
 }
 
@@ -192,7 +192,7 @@ async fn finish(
     }
     let fleet = context.newest();
     let image = pulled.and_then(|id| fleet.image(owner, id));
-    Ok(show::image(&fleet, image.ok_or_else(|| super::clusters::gone("image"))?))
+    Ok(show::image(&fleet, image.ok_or_else(|| super::errors::gone("image"))?))
 }
 
 fn progress(layer: String, step: &LayerStep) -> PullProgressView {

@@ -1,12 +1,13 @@
 //! Incidents of unresponsive hosts, and manual fencing by an operator.
 
+use super::api::newest;
 use super::call::Call;
-use super::clusters::gone;
-use super::errors::{Problem, ProblemKind};
+use super::errors::{Problem, ProblemKind, gone};
 use super::operation::{Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
-use super::page::{Page, revision};
+use super::page::Page;
 use super::parameter::{BY_AGE, LIST, Parameter, ParameterType, READ, WRITE, fields, named};
-use super::request::{WriteRequest, newest, read_response, reading, write_response};
+use super::request::{WriteRequest, read_response, reading, write_response};
+use super::revision::revision;
 use super::{lookup, show};
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;

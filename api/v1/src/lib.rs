@@ -13,6 +13,7 @@
 //! names it. The OpenAPI document and the validation are generated from the same table and views,
 //! so they always agree.
 
+mod api;
 mod audit;
 mod availability;
 mod backup;
@@ -20,14 +21,17 @@ mod call;
 mod capacity;
 mod cell;
 mod clusters;
+mod compat;
 mod console;
 mod container_networks;
 mod container_vms;
 mod datastores;
 mod departure;
 mod document;
+mod endpoint_commands;
 mod endpoint_networks;
 mod endpoint_policy;
+mod endpoint_purge;
 mod endpoints;
 pub mod errors;
 mod events;
@@ -59,8 +63,10 @@ mod replaced_disks;
 mod replicas;
 mod request;
 mod resolve;
+mod revision;
 mod revocations;
 mod risks;
+mod route;
 mod rules;
 mod schema;
 mod secrets;
@@ -79,19 +85,20 @@ mod volumes;
 mod what_if;
 
 use actix_web::{App, HttpServer, web};
+use api::{Api, Streams};
 use berth_api_operations::listener::{Listener, ServeError, Serving, stopped};
 use berth_api_operations::{Operations, SharedState, access};
 use berth_metrics::Registry;
 use berth_metrics::api::ApiMetrics;
 use berth_scheduler::Scheduler;
 use berth_wire::tls::{Role, Tls};
-use errors::{Problem, ProblemKind};
-use events::Streams;
+use errors::Problem;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 use table::Table;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::{Semaphore, watch};
+
+pub use api::Limits;
 
 const WORKERS: usize = 2;
 /// Maximum number of concurrent what-if queries.
@@ -99,7 +106,6 @@ const CONCURRENT_QUERIES: usize = 2;
 /// Maximum number of concurrent backup downloads. Each download holds the whole serialized fleet in
 /// memory.
 const CONCURRENT_BACKUPS: usize = 2;
-const PERMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Configuration of the `/v1` server.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -110,87 +116,10 @@ pub struct Options {
     pub authority: Option<PathBuf>,
 }
 
-/// Request limits of one `/v1` server process.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Limits {
-    /// Maximum size of a request body, in bytes.
-    pub body: usize,
-    /// Upper bound on the time that `?wait` may request.
-    pub wait: Duration,
-    /// Maximum number of concurrent streams of events or logs, pulls with progress, and terminals.
-    pub streams: usize,
-    /// Idle time after which an event stream sends a heartbeat that carries the stream's current
-    /// position in the event history.
-    pub heartbeat: Duration,
-    /// Maximum time for which a client can follow a log with one request.
-    pub follow: Duration,
-}
-
-impl Default for Limits {
-    fn default() -> Self {
-        Self {
-            body: 4 << 20,
-            wait: Duration::from_secs(parameter::WAIT_SECONDS_MAX),
-            streams: 256,
-            heartbeat: Duration::from_secs(10),
-            follow: Duration::MAX,
-        }
-    }
-}
-
 impl Options {
     /// Returns options with default limits.
     pub fn new(listener: Listener) -> Self {
         Self { listener, limits: Limits::default(), authority: None }
-    }
-}
-
-/// State shared by all handlers.
-#[derive(Clone)]
-struct Api {
-    scheduler: Scheduler,
-    operations: Arc<Operations>,
-    metrics: ApiMetrics,
-    registry: Registry,
-    limits: Limits,
-    streams: Streams,
-    /// Limits concurrent what-if queries, which can take seconds of CPU time.
-    query_permits: Arc<Semaphore>,
-    backups: Arc<Semaphore>,
-    assessor: Arc<risks::Assessor>,
-    table: Arc<Table>,
-    /// This process's TLS identity and trusted CA.
-    tls: Tls,
-    authority: Option<PathBuf>,
-    shared: Arc<SharedState>,
-    /// Semaphores that limit concurrent reads of the audit log, because a read may scan all of the
-    /// log's files. Cell admins share one permit, and tenants share the other.
-    audit_reads: [Arc<Semaphore>; 2],
-}
-
-impl Api {
-    /// Acquires a permit for a what-if query. The limit keeps these CPU-heavy queries from starving
-    /// the scheduler's other work.
-    async fn query_permit(&self) -> Result<OwnedSemaphorePermit, Problem> {
-        acquire_permit(&self.query_permits, "too many queries are running; try again later").await
-    }
-
-    async fn backup_permit(&self) -> Result<OwnedSemaphorePermit, Problem> {
-        acquire_permit(
-            &self.backups,
-            "too many backups are running; try again later, or use another replica",
-        )
-        .await
-    }
-}
-
-async fn acquire_permit(
-    semaphore: &Arc<Semaphore>,
-    detail: &'static str,
-) -> Result<OwnedSemaphorePermit, Problem> {
-    match tokio::time::timeout(PERMIT_TIMEOUT, semaphore.clone().acquire_owned()).await {
-        Ok(Ok(permit)) => Ok(permit),
-        Ok(Err(_)) | Err(_) => Err(Problem::new(ProblemKind::TooMany, detail)),
     }
 }
 
@@ -200,18 +129,9 @@ pub fn document() -> Result<serde_json::Value, ServeError> {
 }
 
 /// Serves `/v1`, the console, `/healthz`, `/readyz` and `/metrics`. Must be called inside an actix system.
-pub async fn serve(
-    options: Options,
-    scheduler: Scheduler,
-    tls: Tls,
-    metrics: ApiMetrics,
-    registry: Registry,
-) -> Result<Serving, ServeError> {
-    serve_with(options, Arc::default(), scheduler, tls, metrics, registry).await
-}
-
-/// Like [`serve`], but takes the state that is shared with the Docker API.
-pub async fn serve_with(
+///
+/// The caller must [start the controllers](Operations::start_controllers) with the same `shared`.
+pub async fn listen(
     options: Options,
     shared: Arc<SharedState>,
     scheduler: Scheduler,
@@ -219,6 +139,17 @@ pub async fn serve_with(
     metrics: ApiMetrics,
     registry: Registry,
 ) -> Result<Serving, ServeError> {
+    Ok(bind(options, shared, scheduler, tls, metrics, registry).await?.0)
+}
+
+async fn bind(
+    options: Options,
+    shared: Arc<SharedState>,
+    scheduler: Scheduler,
+    tls: Tls,
+    metrics: ApiMetrics,
+    registry: Registry,
+) -> Result<(Serving, Arc<Operations>), ServeError> {
     options.listener.validate()?;
     let address = options.listener.address;
     let limits = options.limits;
@@ -245,14 +176,14 @@ pub async fn serve_with(
         query_permits,
         backups,
         assessor: Arc::default(),
-        table,
+        document: table.document_text.clone(),
         tls: tls.clone(),
         authority,
         shared,
         audit_reads: [1, 1].map(|permits| Arc::new(Semaphore::new(permits))),
     };
     let server = HttpServer::new(move || {
-        let table = api.table.clone();
+        let table = table.clone();
         App::new()
             .app_data(web::Data::new(api.clone()))
             .wrap(actix_web::middleware::from_fn(middleware::observe))
@@ -278,7 +209,6 @@ pub async fn serve_with(
         server.bind(address).map_err(bind)?
     };
     let address = server.addrs().first().copied().unwrap_or(address);
-    operations.start_controllers();
     let server = server.run();
     let handle = server.handle();
     let task = actix_rt::spawn(async move {
@@ -291,15 +221,8 @@ pub async fn serve_with(
             () = stopped(stopping) => handle.stop(false).await,
         }
     });
-    Ok(Serving::new(address, stop, task))
+    Ok((Serving::new(address, stop, task), operations))
 }
 
-/// Runs `work` on the blocking thread pool. Use this for work whose cost grows with the size of the
-/// cell.
-async fn in_background<T: Send + 'static>(
-    work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, Problem> {
-    web::block(work)
-        .await
-        .map_err(|_| Problem::new(ProblemKind::Ending, "this scheduler is shutting down"))
-}
+#[doc(hidden)]
+pub use compat::{serve, serve_with};

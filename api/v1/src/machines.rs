@@ -1,6 +1,6 @@
 //! The findings about the cell's own machines. The overview and the risks both list them.
 
-use crate::{Api, replicas, show};
+use crate::show;
 use berth_model::Host;
 use berth_model::self_check::{
     CERTIFICATE_LABEL, CLOCK_LABEL, KEEPER_LABEL, LEASES_LABEL, SchedulerProblem, SchedulerReport,
@@ -34,17 +34,6 @@ pub struct Finding {
 }
 
 impl Schedulers {
-    /// Only the leader knows the status of the replicas.
-    pub async fn group(api: &Api) -> Option<ReplicasView> {
-        api.scheduler.replica().leader?;
-        // If the leader does not answer, the view is local and has no status.
-        let is_answered = |it: &ReplicasView| {
-            it.items.len() == 1 || it.items.iter().any(|it| it.running.is_some())
-        };
-        Some(replicas::view(&api.scheduler.group().await))
-            .filter(|it| it.leader.is_some() && is_answered(it))
-    }
-
     /// Whether a majority would be left if one more scheduler failed.
     pub fn survives_a_loss(&self) -> bool {
         let members = self.group.iter().flat_map(|it| &it.items);
@@ -112,6 +101,11 @@ fn of_scheduler(fleet: &Fleet, id: u64, problem: &SchedulerProblem) -> Option<Fi
         SchedulerProblem::PlannerDisagreement => warning(
             None,
             "has planned placements that validation rejects",
+            "report this bug with `berth support-bundle`",
+        ),
+        SchedulerProblem::ControllerPanicked(name) => warning(
+            None,
+            &format!("had a panic in its {name} controller, whose work may be stuck"),
             "report this bug with `berth support-bundle`",
         ),
         SchedulerProblem::HostRejected { name, reason } => Finding {

@@ -1,6 +1,6 @@
 //! Middleware for every request: request id, metrics, client identity and problem bodies.
 
-use super::Api;
+use super::api::Api;
 use super::departure::ClientSocket;
 use super::errors::PROBLEM_JSON;
 use actix_tls::accept::rustls_0_23::TlsStream;

@@ -3,9 +3,10 @@
 use super::call::Call;
 use super::errors::{Problem, ProblemKind};
 use super::operation::{Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
-use super::page::{Page, revision};
+use super::page::Page;
 use super::parameter::{LIST, Parameter, READ, fields};
 use super::request::{read_response, reading};
+use super::revision::revision;
 use super::show;
 use crate::host_selector;
 use actix_web::HttpResponse;

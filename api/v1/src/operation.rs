@@ -6,14 +6,13 @@
 use super::call::Call;
 use super::errors::{Problem, ProblemKind};
 use super::parameter::Parameter;
+use super::schema::SchemaOf;
 use actix_web::HttpResponse;
 use berth_api_operations::access::RequiredAccess;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use std::pin::Pin;
 
 pub type HandlerFuture = Pin<Box<dyn Future<Output = Result<HttpResponse, Problem>>>>;
-/// Registers a type's schema with the generator and returns a reference to the schema.
-pub type SchemaOf = fn(&mut SchemaGenerator) -> Schema;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HttpMethod {

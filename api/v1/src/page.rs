@@ -6,9 +6,10 @@
 
 use super::call::Call;
 use super::errors::{Problem, ProblemKind};
+use super::parameter::LIMIT_MAX;
+use super::revision::revision;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use berth_model::revision::OpaqueRevision;
 use berth_model::view::ListView;
 use berth_scheduler::Fleet;
 use sha2::Digest as _;
@@ -17,7 +18,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 const LIMIT_DEFAULT: u64 = 100;
-pub const LIMIT_MAX: u64 = 1000;
 /// Length of a page token's header: cell id prefix, cell incarnation and checksum. In the token,
 /// the header is followed by the id of the last object on the previous page.
 const TOKEN_HEADER_LEN: usize = 8 + 4 + 4;
@@ -66,7 +66,7 @@ impl Page {
         list: impl FnOnce(Page, &Fleet) -> ListView<V> + Send + 'static,
     ) -> Result<ListView<V>, Problem> {
         let (page, fleet) = (Page::read(call, fleet)?, Arc::clone(fleet));
-        super::in_background(move || list(page, &fleet)).await
+        super::api::in_background(move || list(page, &fleet)).await
     }
 
     /// Returns the requested page of `objects`, which must be sorted by id.
@@ -184,11 +184,6 @@ pub fn natural_order(one: &str, other: &str) -> Ordering {
         (0, _) | (_, 0) if !is_in_number => one.cmp(other),
         (a, b) => a.cmp(&b).then_with(|| one.cmp(other)),
     }
-}
-
-/// Returns the opaque revision of log index `index`. Empty before the cell is bootstrapped.
-pub fn revision(fleet: &Fleet, index: u64) -> OpaqueRevision {
-    OpaqueRevision(fleet.revision_at(index).map(|found| found.to_string()).unwrap_or_default())
 }
 
 fn cell_stamp(fleet: &Fleet) -> [u8; 12] {

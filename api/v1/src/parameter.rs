@@ -1,7 +1,7 @@
 //! Path, query and header parameters. One definition both validates and documents each.
 
 use super::errors::Problem;
-use super::operation::SchemaOf;
+use super::schema::SchemaOf;
 use regex_lite::Regex;
 use serde_json::{Value, json};
 
@@ -320,7 +320,7 @@ pub const LIST: &[Parameter] = &[
     IF_NONE_MATCH,
     Parameter::query(
         "limit",
-        ParameterType::Number { least: 1, most: super::page::LIMIT_MAX },
+        ParameterType::Number { least: 1, most: LIMIT_MAX },
         "Objects per page. Defaults to 100.",
     ),
     Parameter::query(
@@ -382,6 +382,8 @@ pub const fn named(name: &'static str, summary: &'static str, example: &'static 
     let parameter = Parameter::query(name, shape, summary);
     Parameter { example: Some(example), ..parameter }
 }
+
+pub const LIMIT_MAX: u64 = 1000;
 
 #[cfg(test)]
 mod tests {

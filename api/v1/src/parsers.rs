@@ -1,9 +1,9 @@
 //! Fuzz tests of `/v1` requests: path, query, headers and bodies. A body that passes its schema is
 //! also deserialized into its type, as a handler does.
 
-use super::call::parameters;
 use super::page::{seal, unseal};
 use super::request::newest_tagged_revision;
+use super::route::parameters;
 use super::schema::{self, Numbers, ValidationError};
 use super::table::{Table, operations};
 use actix_web::dev::ResourceDef;

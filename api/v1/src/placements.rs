@@ -1,15 +1,15 @@
 //! Placement decisions for one request, a batch or a gang, and reservations.
 
+use super::api::newest;
 use super::call::Call;
-use super::clusters::gone;
-use super::container_vms::refused;
-use super::errors::{Problem, ProblemKind};
+use super::errors::{Problem, ProblemKind, gone, refused};
 use super::operation::{
     Body, Content, HttpMethod, Link, Operation, ResponseSpec, handler, schema_of,
 };
-use super::page::{Page, revision};
+use super::page::Page;
 use super::parameter::{CHANGE, DRY_RUN, LIST, Parameter, READ, WAIT, WRITE, fields, named};
-use super::request::{WriteRequest, condition, newest, read_response, reading, write_response};
+use super::request::{WriteRequest, condition, read_response, reading, write_response};
+use super::revision::revision;
 use super::{lookup, resolve, show};
 use crate::host_selector;
 use actix_web::HttpResponse;

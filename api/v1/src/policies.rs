@@ -1,12 +1,13 @@
 //! Policies of clusters: strategy, overcommit, reserves, admission, preemption.
 
+use super::api::newest;
 use super::call::Call;
-use super::clusters::gone;
-use super::errors::{Problem, ProblemKind};
+use super::errors::{Problem, ProblemKind, gone};
 use super::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
-use super::page::{Page, revision};
+use super::page::Page;
 use super::parameter::{CHANGE, LIST, Parameter, READ, fields};
-use super::request::{WriteRequest, condition, newest, read_response, reading, write_response};
+use super::request::{WriteRequest, condition, read_response, reading, write_response};
+use super::revision::revision;
 use super::settings::bodies::{Policy, PolicyBody, Put};
 use super::{lookup, show};
 use actix_web::HttpResponse;
@@ -17,10 +18,12 @@ use berth_model::cluster::cpu::{AUTO, CpuLevel};
 use berth_model::command::CommandBody;
 use berth_model::event::Subject;
 use berth_model::view::{
-    AdmissionView, ClusterPolicyView, ListView, PolicyOptions, PolicyRequest, PortHosts, bounds,
+    AdmissionView, CellBalancingView, ClusterPolicyView, ListView, PolicyOptions, PolicyRequest,
+    PortHosts, bounds,
 };
 use berth_model::{
-    Access, Admission, Bytes, ClusterId, EndpointId, FeatureLevel, MilliCpus, Permille,
+    Access, Admission, Bytes, ClusterId, EndpointId, Extension, FeatureLevel, MilliCpus, Permille,
+    Record, Setting, SettingKind,
 };
 use berth_scheduler::Fleet;
 
@@ -241,4 +244,24 @@ fn policy(
         preemption: request.preemption.unwrap_or(default.preemption),
         cpu_model,
     })
+}
+
+/// Builds the command that sets a cluster's failover clusters. `None` allows any cluster.
+pub fn set_failover(
+    fleet: &Fleet,
+    cluster: ClusterId,
+    names: Option<&[String]>,
+) -> Result<CommandBody, Problem> {
+    let id_of = |name: &String| lookup::cluster(fleet, name).map(|cluster| cluster.id);
+    let clusters = names.map(|names| names.iter().map(id_of).collect::<Result<_, Problem>>());
+    Ok(CommandBody::SetFailoverClusters { cluster, clusters: clusters.transpose()? })
+}
+
+pub fn set_cell_balancing(cluster: ClusterId, settings: CellBalancingView) -> CommandBody {
+    let (set, remove) = if settings == CellBalancingView::default() {
+        (Extension::EMPTY, vec![SettingKind::CellBalancing])
+    } else {
+        (Setting::CellBalancing(settings.into()).into(), Vec::new())
+    };
+    CommandBody::ChangeSettings { record: Record::Cluster(cluster), set, remove }
 }

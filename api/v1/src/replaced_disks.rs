@@ -2,12 +2,13 @@
 //!
 //! Only the datastores know these disks, so every request asks nodes.
 
+use super::api::Api;
 use super::call::Call;
 use super::errors::{Problem, ProblemKind};
 use super::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
 use super::parameter::WRITE;
 use super::request::{WriteRequest, reading};
-use super::{Api, show};
+use super::show;
 use actix_web::HttpResponse;
 use berth_api_operations::access::RequiredAccess;
 use berth_api_operations::controllers::disk_host;

@@ -1,6 +1,7 @@
 //! Replica operations: list, add, remove, replace and transfer leadership. A started change
 //! continues in the background, and repeating a request is harmless.
 
+use super::api::Api;
 use super::call::Call;
 use super::errors::{Problem, ProblemKind};
 use super::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
@@ -206,6 +207,15 @@ impl From<GroupError> for Problem {
         };
         Self::new(kind, error.to_string())
     }
+}
+
+/// Only the leader knows the status of the replicas.
+pub async fn status(api: &Api) -> Option<ReplicasView> {
+    api.scheduler.replica().leader?;
+    // If the leader does not answer, the view is local and has no status.
+    let is_answered =
+        |it: &ReplicasView| it.items.len() == 1 || it.items.iter().any(|it| it.running.is_some());
+    Some(view(&api.scheduler.group().await)).filter(|it| it.leader.is_some() && is_answered(it))
 }
 
 #[cfg(test)]

@@ -1,9 +1,10 @@
 //! Request handling that all operations share: the caller, idempotency keys, command submission,
 //! conditions and response headers.
 
+use super::api::{Api, newest};
 use super::call::Call;
 use super::errors::{Problem, ProblemKind};
-use super::{Api, fields};
+use super::fields;
 use actix_web::http::header::{HeaderMap, HeaderName, HeaderValue};
 use actix_web::{HttpMessage as _, HttpResponse};
 use berth_api_operations::outcome::rejection_message;
@@ -204,12 +205,6 @@ fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
 pub async fn reading(call: &Call) -> Result<Reading, Problem> {
     let consistency = if call.is_stale() { Consistency::Stale } else { Consistency::Linearizable };
     Ok(call.api.scheduler.read(consistency).await?)
-}
-
-/// Returns this replica's latest applied state, which includes every command whose submission has
-/// returned.
-pub fn newest(api: &Api) -> Arc<Fleet> {
-    api.scheduler.watch().borrow().clone()
 }
 
 /// Converts `If-Match` into a condition on an object that was last changed at index `modified`.

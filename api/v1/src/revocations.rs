@@ -1,17 +1,19 @@
 //! Certificate revocation. Every process of the cell rejects a revoked certificate.
 
+use super::api::newest;
 use super::call::Call;
 use super::errors::{Problem, ProblemKind};
 use super::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
 use super::parameter::WRITE;
-use super::request::{WriteRequest, newest, reading};
+use super::request::{WriteRequest, reading};
 use super::users::SHARED_ADVICE;
 use actix_web::HttpResponse;
 use berth_api_operations::access::RequiredAccess;
 use berth_model::auth::certificate::{CertificateSubject, Revocation};
 use berth_model::command::CommandBody;
 use berth_model::view::{
-    CertifiedRole, RevocationRequest, RevocationView, RevocationsView, WithWarning,
+    CertifiedRole, MonitorRevocationView, RevocationRequest, RevocationView, RevocationsView,
+    WithWarning,
 };
 use berth_model::{Access, EndpointId, HostId, Timestamp};
 use berth_scheduler::Fleet;
@@ -78,8 +80,7 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
     let active = fleet.revocations().iter().filter(|(_, it)| it.ends > fleet.time());
     let items =
         active.clone().filter_map(|(holder, revocation)| show(holder, revocation)).collect();
-    let monitors =
-        active.filter_map(|(holder, one)| super::monitoring::revocation(holder, one)).collect();
+    let monitors = active.filter_map(|(holder, one)| revocation(holder, one)).collect();
     Ok(HttpResponse::Ok().json(RevocationsView { cell, items, monitors }))
 }
 
@@ -193,5 +194,14 @@ fn show(holder: &CertificateSubject, revocation: &Revocation) -> Option<Revocati
         id: holder.id.clone(),
         issued_until_ms: revocation.at.0,
         ends_at_ms: revocation.ends.0,
+    })
+}
+
+/// Returns the view of a monitor's revocation, or `None` if `holder` is not a monitor.
+pub fn revocation(holder: &CertificateSubject, one: &Revocation) -> Option<MonitorRevocationView> {
+    (holder.role == Role::Monitor.as_str()).then(|| MonitorRevocationView {
+        id: holder.id.clone(),
+        issued_until_ms: one.at.0,
+        ends_at_ms: one.ends.0,
     })
 }

@@ -1,16 +1,17 @@
 //! Placement rule operations: create, get with violations, list, replace and remove.
 
+use super::api::newest;
 use super::call::Call;
-use super::clusters::gone;
-use super::errors::{Problem, ProblemKind};
+use super::errors::{Problem, ProblemKind, gone};
 use super::operation::{
     Body, Content, HttpMethod, Link, Operation, ResponseSpec, handler, schema_of,
 };
-use super::page::{Page, revision};
+use super::page::Page;
 use super::parameter::{CHANGE, LIST, Parameter, ParameterType, READ, WRITE, fields, named};
 use super::request::{
-    WriteRequest, condition, newest, read_response, reading, with_location, write_response,
+    WriteRequest, condition, read_response, reading, with_location, write_response,
 };
+use super::revision::revision;
 use super::settings::bodies::{Put, RuleBody};
 use super::settings::plan::check_unconditional;
 use super::{lookup, show};

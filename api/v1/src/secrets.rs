@@ -1,15 +1,15 @@
 //! Secrets and configs. No response and no audit entry has the data of a secret.
 
 use super::call::Call;
-use super::clusters::gone;
 use super::container_vms::PATTERN;
-use super::errors::{OPERATION_PROBLEMS, Problem, ProblemKind};
+use super::errors::{OPERATION_PROBLEMS, Problem, ProblemKind, gone};
 use super::operation::{
     Body, Content, HttpMethod, Operation, REMOVED, ResponseSpec, handler, schema_of,
 };
-use super::page::{Page, revision};
+use super::page::Page;
 use super::parameter::{BY_NAME, LIST, Parameter, READ, WRITE, fields, named};
 use super::request::{WriteRequest, read_response, reading, with_location, write_response};
+use super::revision::revision;
 use super::{lookup, show};
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;

@@ -11,9 +11,10 @@
 //!
 //! Every other operation treats such a certificate as unauthenticated.
 
+use super::api::Api;
 use super::call::Call;
 use super::errors::Problem;
-use super::{Api, lookup};
+use super::lookup;
 use actix_web::HttpRequest;
 use berth_api_operations::access::{self, Caller, Claim, Denied};
 use berth_model::Timestamp;
@@ -37,7 +38,7 @@ pub async fn admit(
         (_, "issueCertificate" | "checkJoin")
         | (Role::Scheduler, "addReplica" | "replaceReplica" | "getSigning") => true,
         (Role::Node, "shutDownHost" | "getHostDrain") => {
-            let fleet = super::request::newest(api);
+            let fleet = super::api::newest(api);
             let host = lookup::host(&fleet, request.match_info().get("host").unwrap_or_default());
             host.is_ok_and(|host| host.id.to_string() == id)
         }

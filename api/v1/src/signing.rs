@@ -2,11 +2,12 @@
 //!
 //! The key is not kept in memory. It is read for each request, so a rotation takes effect immediately.
 
+use super::api::newest;
 use super::call::Call;
 use super::errors::{Problem, ProblemKind};
 use super::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
 use super::parameter::WRITE;
-use super::request::{WriteRequest, newest, reading};
+use super::request::{WriteRequest, reading};
 use actix_web::HttpResponse;
 use berth_api_operations::access::RequiredAccess;
 use berth_api_operations::{access, clock};

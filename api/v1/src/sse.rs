@@ -5,12 +5,12 @@
 
 use super::call::Call;
 use super::errors::Problem;
-use super::events::stream_permit;
 use super::operation::EVENT_STREAM;
 use crate::request::WriteRequest;
 use actix_web::HttpResponse;
 use actix_web::http::header::{ACCEPT, CACHE_CONTROL};
 use berth_api_operations::Context;
+use berth_api_operations::access::Slot;
 use berth_api_operations::audit::LateOutcome;
 use berth_api_operations::containers::output::ClientGone;
 use berth_model::view::ProblemView;
@@ -91,4 +91,13 @@ pub fn respond<F: Future<Output = Result<String, Problem>> + 'static>(
         .content_type(EVENT_STREAM)
         .insert_header((CACHE_CONTROL, "no-store"))
         .streaming(body))
+}
+
+/// Counts one more long-lived response against the limits, until the result is dropped.
+pub fn stream_permit(call: &Call) -> Result<impl Sized + use<>, Problem> {
+    // One tenant may use at most an eighth of this process's limit.
+    let share = call.api.limits.streams.div_ceil(8);
+    let limits = &call.api.shared.limits;
+    let slot = call.caller.endpoint.map(|own| limits.take(own, Slot::EventStream, 1, share));
+    Ok((slot.transpose()?, call.api.streams.try_acquire()?))
 }

@@ -1,14 +1,15 @@
 //! The table of all `/v1` operations, and the routes built from it.
 
-use super::call::Call;
+use super::api::{Api, newest};
 use super::document::{self, Document};
 use super::errors::{Problem, ProblemKind};
 use super::operation::{Body, HttpMethod, Operation};
 use super::parameter::{CompiledParameter, ParameterType};
-use super::request::{ConcernedEndpoint, newest};
+use super::request::ConcernedEndpoint;
+use super::route::{Route, read_call};
 use super::schema::{self, Node};
 use super::{
-    Api, audit, availability, backup, capacity, cell, clusters, container_networks, container_vms,
+    audit, availability, backup, capacity, cell, clusters, container_networks, container_vms,
     datastores, endpoint_networks, endpoint_policy, endpoints, events, fields, health, holds,
     hosts, images, incidents, join, migrations, monitoring, networks, overview, placements,
     policies, replaced_disks, replicas, revocations, rules, self_service, tokens, volume_schedules,
@@ -94,13 +95,6 @@ const OPERATIONS: &[&[Operation]] = &[
 
 pub fn operations() -> impl Iterator<Item = &'static Operation> {
     OPERATIONS.iter().copied().flatten()
-}
-
-/// An operation with its parameters and body schema compiled for validation.
-pub struct Route {
-    pub operation: &'static Operation,
-    pub parameters: Vec<CompiledParameter>,
-    pub body: Option<(Body, Node)>,
 }
 
 impl Route {
@@ -220,7 +214,7 @@ async fn dispatch(
         audit::note_endpoint(&api, &mut record, &request);
         let announces = operation.needs != RequiredAccess::Nothing
             && request.headers().contains_key(SCHEDULERS);
-        let call = Call::read(&route, api.clone(), caller, request.clone(), payload).await?;
+        let call = read_call(&route, api.clone(), caller, request.clone(), payload).await?;
         let mut response = (operation.handler)(call).await?;
         if announces && let Ok(urls) = crate::signing::urls(&newest(&api)).join(",").parse() {
             response.headers_mut().insert(SCHEDULERS, urls);

@@ -1,14 +1,15 @@
 //! Token operations: create, list and revoke. A secret is returned once and never stored.
 
+use super::api::newest;
 use super::call::Call;
-use super::clusters::gone;
-use super::errors::{Problem, ProblemKind};
+use super::errors::{Problem, ProblemKind, gone};
 use super::operation::{
     Body, Content, HttpMethod, Link, Operation, ResponseSpec, handler, schema_of,
 };
-use super::page::{Page, revision};
+use super::page::Page;
 use super::parameter::{LIST, Parameter, fields};
-use super::request::{WriteRequest, newest, read_response, reading, with_location, write_response};
+use super::request::{WriteRequest, read_response, reading, with_location, write_response};
+use super::revision::revision;
 use super::{lookup, show, users};
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;

@@ -1,12 +1,13 @@
 //! An endpoint's schedules for periodic snapshots or backups of its volumes.
 
+use super::api::newest;
 use super::call::Call;
-use super::clusters::gone;
-use super::errors::{Problem, ProblemKind};
+use super::errors::{Problem, ProblemKind, gone};
 use super::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
-use super::page::{Page, revision};
+use super::page::Page;
 use super::parameter::{LIST, Parameter, READ, WRITE, fields};
-use super::request::{WriteRequest, newest, read_response, reading, write_response};
+use super::request::{WriteRequest, read_response, reading, write_response};
+use super::revision::revision;
 use super::settings::bodies::Put;
 use super::{lookup, show};
 use actix_web::HttpResponse;

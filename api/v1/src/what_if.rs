@@ -4,8 +4,8 @@
 use super::call::Call;
 use super::errors::{Problem, ProblemKind};
 use super::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
-use super::page::revision;
 use super::request::reading;
+use super::revision::revision;
 use super::{host_selector, lookup, show};
 use actix_web::HttpResponse;
 use berth_api_operations::access::RequiredAccess;

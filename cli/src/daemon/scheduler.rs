@@ -3,8 +3,8 @@
 use super::founding::{self, Permit};
 use super::{Arguments, ShutdownSignal, peer_addresses, raise_open_files, renewal, signing};
 use anyhow::{Context, Result};
-use berth_api::SharedState;
 use berth_api::audit::{AuditLog, AuditOptions};
+use berth_api::{Operations, SharedState};
 
 use berth_cli_base::config::{self, SchedulerConfig};
 use berth_metrics::Registry;
@@ -49,8 +49,11 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     actix_rt::spawn(signing::maintain(config.clone(), tls.clone(), scheduler.clone()));
     actix_rt::spawn(peer_addresses::keep(config.data.clone(), scheduler.clone()));
     actix_rt::spawn(renewal::keep_renewed(tls.clone(), config.tls.files(), issuer));
+    let (stop_controllers, stop) = tokio::sync::watch::channel(false);
+    let operations =
+        Operations::new(shared.clone(), scheduler.clone(), tls.clone(), api_metrics.clone(), stop);
     // The Docker API comes first, because its list of allowed registries applies to `/v1` too.
-    let docker = berth_api::docker::serve_with(
+    let docker = berth_api::docker::listen(
         berth_api::docker::Options {
             listener: listeners.1,
             endpoint: config.docker.endpoint.clone(),
@@ -63,7 +66,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     )
     .await
     .context("cannot serve the Docker endpoint")?;
-    let api = berth_api::v1::serve_with(
+    let api = berth_api::v1::listen(
         berth_api::v1::Options {
             authority: Some(config.authority_path()),
             ..berth_api::v1::Options::new(listeners.0)
@@ -76,6 +79,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     )
     .await
     .context("cannot serve /v1")?;
+    operations.start_controllers();
     tracing::info!(
         replica = config.replica,
         api = %api.address(),
@@ -89,6 +93,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         reason = scheduler.stopped() => Some(reason),
     };
     tracing::info!("scheduler shutting down");
+    stop_controllers.send_replace(true);
     docker.shutdown().await;
     api.shutdown().await;
     // If this replica is the Raft leader, `shutdown` first transfers leadership, so that the other

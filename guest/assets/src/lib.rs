@@ -6,6 +6,7 @@
 
 mod assemble;
 pub mod cache;
+mod compat;
 pub mod elf;
 mod initramfs;
 pub mod install;
@@ -27,6 +28,5 @@ pub fn print_progress(text: &str) {
     }
 }
 
-// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
-pub use self::print_progress as say;
+pub use crate::compat::in_root::*;

@@ -86,11 +86,3 @@ impl AvailabilityMetrics {
 fn saturating_i64(count: usize) -> i64 {
     i64::try_from(count).unwrap_or(i64::MAX)
 }
-
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl AvailabilityMetrics {
-    pub fn stands(&self, brakes: usize, recovering: usize) {
-        self.set_brakes_and_recovering(brakes, recovering)
-    }
-}

@@ -68,15 +68,3 @@ impl Locks {
 const fn hold_name(hold: bool) -> &'static str {
     if hold { "hold" } else { "broken" }
 }
-
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl Locks {
-    pub fn tell(self, labels: &mut BTreeMap<String, String>, datastore: &str) {
-        self.write_labels(labels, datastore)
-    }
-
-    pub fn told(labels: &BTreeMap<String, String>, datastore: &str) -> Locks {
-        Self::from_labels(labels, datastore)
-    }
-}

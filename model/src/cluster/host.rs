@@ -203,11 +203,3 @@ pub struct DatastoreFacts {
     pub class: String,
     pub labels: BTreeMap<String, String>,
 }
-
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl HostFacts {
-    pub fn datastore_troubles(&self) -> impl Iterator<Item = (&str, DatastoreFault)> {
-        self.datastore_faults()
-    }
-}

@@ -56,7 +56,7 @@ pub enum GuestOperation {
 
 impl GuestOperation {
     /// Whether the operation is part of a copy into the mounts of a stopped container.
-    pub const fn is_offline_copy(&self) -> bool {
+    pub const fn is_cp_while_stopped(&self) -> bool {
         matches!(
             self,
             GuestOperation::UnpackOffline { .. }

@@ -131,14 +131,6 @@ impl FromStr for Subnet6 {
     }
 }
 
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl Subnet6 {
-    pub fn whose(&self, address: Ipv6Addr) -> Option<Ipv4Addr> {
-        self.embedded_ipv4(address)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

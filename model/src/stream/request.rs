@@ -267,7 +267,7 @@ impl StreamRequest {
             } => 8,
             StreamRequest::Errand { errand: operation, .. }
             | StreamRequest::Visit { errand: operation, .. }
-                if operation.is_offline_copy() =>
+                if operation.is_cp_while_stopped() =>
             {
                 7
             }

@@ -2,7 +2,7 @@
 
 use super::bounds;
 use crate::availability::{BalancingGoal, BalancingMode, ShutdownPolicy};
-use crate::mobility::{Cause, Manner};
+use crate::mobility::{Cause, MigrationMode};
 use crate::revision::OpaqueRevision;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -32,7 +32,7 @@ pub struct MigrationView {
     pub endpoint: String,
     pub from: String,
     pub to: String,
-    pub manner: Manner,
+    pub manner: MigrationMode,
     pub cause: Cause,
     /// A human-readable description of the cause.
     pub reason: String,
@@ -125,7 +125,7 @@ pub struct LeavingView {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub manner: Option<Manner>,
+    pub manner: Option<MigrationMode>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub why: Option<String>,
 }
@@ -202,7 +202,7 @@ pub struct ProposedMoveView {
     pub name: String,
     pub from: String,
     pub to: String,
-    pub manner: Manner,
+    pub manner: MigrationMode,
 }
 
 /// The body of `POST /v1/container-vms/{container}/migrate`.

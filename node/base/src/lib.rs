@@ -5,6 +5,7 @@
 
 pub mod address;
 pub mod clock;
+mod compat;
 pub mod control;
 pub mod error_chain;
 pub mod files;

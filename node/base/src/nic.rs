@@ -14,6 +14,5 @@ pub fn tap_name(word: &str) -> String {
     format!("b0{}", word.get(..12).unwrap_or(word))
 }
 
-// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
-pub use self::nic_socket_directory as cables;
+pub use crate::compat::in_nic::*;

@@ -61,11 +61,3 @@ pub fn url(server: &SyslogServer) -> String {
         SyslogServer::Unix(path) => format!("unix://{path}"),
     }
 }
-
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl SyslogOptions {
-    pub fn wrong(&self) -> Option<&str> {
-        self.first_malformed_server()
-    }
-}

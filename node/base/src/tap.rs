@@ -103,9 +103,8 @@ impl Trunk {
     }
 }
 
-// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
-pub use self::any_exists as is_any_there;
+pub use crate::compat::in_tap::*;
 
 #[cfg(test)]
 mod tests {

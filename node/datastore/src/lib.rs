@@ -18,6 +18,7 @@
 //!
 //! Mounting is left to the operator.
 
+mod compat;
 pub mod lease;
 pub mod locks;
 mod marker;
@@ -328,14 +329,6 @@ fn io_error(options: &DatastoreOptions, what: &'static str, source: io::Error) -
         DatastoreError::ReadOnly { name, path, source }
     } else {
         DatastoreError::Io { name, path, what, source }
-    }
-}
-
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl Datastore {
-    pub fn throw_away(&self, directory: &Path) -> io::Result<Option<PathBuf>> {
-        self.move_to_trash(directory)
     }
 }
 

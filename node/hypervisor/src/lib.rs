@@ -15,6 +15,7 @@
 //!
 //! Decisions belong to the node's `vm::lifecycle`. Guest messages are not interpreted here.
 
+mod compat;
 mod disk;
 pub mod disk_links;
 pub mod freezer;

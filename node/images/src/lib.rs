@@ -22,6 +22,7 @@ mod archive;
 mod base_disk;
 mod build_locks;
 mod collect;
+mod compat;
 mod compression;
 mod config;
 mod derived_image;
@@ -408,14 +409,6 @@ async fn blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(work).await.unwrap_or_else(|panic| {
         Err(LoadError::Io { what: "finish the load".into(), source: io::Error::other(panic) })
     })
-}
-
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl Loader {
-    pub async fn turn_to_bring(&self, datastore: DatastoreId, image: ImageId) -> BuildGuard {
-        self.lock_for_copy(datastore, image).await
-    }
 }
 
 #[cfg(test)]

@@ -81,21 +81,6 @@ impl Readers {
     }
 }
 
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl Readers {
-    pub fn need_from(&self, length: u64, max_lag: u64) -> u64 {
-        self.oldest_needed_offset(length, max_lag)
-    }
-}
-
-#[doc(hidden)]
-impl ReadPosition {
-    pub fn come_to(&self, offset: u64) {
-        self.advance_to(offset)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -155,14 +155,6 @@ impl GenerationCheck {
     }
 }
 
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl GenerationCheck {
-    pub fn told(&mut self) {
-        self.roll_call_committed()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -90,14 +90,6 @@ impl Outbox {
     }
 }
 
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl Outbox {
-    pub fn keep(&mut self, last: u64) -> usize {
-        self.acknowledge(last)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -92,14 +92,6 @@ impl Drop for DiskClaim {
     }
 }
 
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl InspectionMarker {
-    pub fn beat(&mut self) -> bool {
-        self.refresh()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -324,25 +324,6 @@ impl ExecSinks {
     }
 }
 
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl ExecHandle {
-    pub fn standing(&self) -> ExecStatus {
-        self.status()
-    }
-
-    pub async fn say(&self, to_exec: ToExec) -> Result<(), VmError> {
-        self.send(to_exec).await
-    }
-}
-
-#[doc(hidden)]
-impl VmHandle {
-    pub async fn left_for(&self) -> Option<HostId> {
-        self.migration_target().await
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

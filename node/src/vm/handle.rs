@@ -405,27 +405,3 @@ impl VmHandle {
         self.migrated_to().await.map_or(VmError::Ended, |_| VmError::Moved)
     }
 }
-
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl VmHandle {
-    pub async fn tell(&self, fact: Fact) {
-        self.report_fact(fact).await
-    }
-
-    pub async fn went_to(&self) -> Option<HostId> {
-        self.migrated_to().await
-    }
-
-    pub fn whereabouts(&self) -> RunOwner {
-        self.owner()
-    }
-
-    pub fn is_ours(&self, is_ours: bool) {
-        self.set_is_ours(is_ours)
-    }
-
-    pub fn weigh(&self, shares: Shares) {
-        self.set_cpu_shares(shares)
-    }
-}

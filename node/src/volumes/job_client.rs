@@ -66,23 +66,3 @@ impl JobClient {
         *self.disconnected.borrow()
     }
 }
-
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl JobClient {
-    pub async fn while_there<T>(
-        &self,
-        work: impl Future<Output = Result<T, String>>,
-    ) -> Result<T, String> {
-        self.until_disconnected(work).await
-    }
-
-    pub fn tell(&self, done: Bytes, total: Bytes) {
-        self.report_progress(done, total)
-    }
-
-    #[cfg(test)]
-    pub fn patient() -> JobClient {
-        Self::always_connected()
-    }
-}

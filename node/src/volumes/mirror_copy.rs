@@ -122,24 +122,5 @@ impl CopyDirectory {
     }
 }
 
-// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
-pub use self::mark_arrived as has_arrived;
-
-#[doc(hidden)]
-impl CopyDirectory {
-    pub fn give_up(self) -> io::Result<()> {
-        self.discard()
-    }
-}
-
-#[doc(hidden)]
-impl MirrorCopy {
-    pub fn make_room(self) -> io::Result<CopyDirectory> {
-        self.create_directory()
-    }
-
-    pub fn leaves(&self) -> io::Result<()> {
-        self.mark_leaving()
-    }
-}
+pub use crate::compat::in_volumes_mirror_copy::*;

@@ -54,11 +54,3 @@ impl TarEntry {
 fn xattrs_size(xattrs: &[(Vec<u8>, Vec<u8>)]) -> usize {
     xattrs.iter().map(|(name, value)| name.len() + value.len()).sum()
 }
-
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl TarEntry {
-    pub fn words(&self) -> usize {
-        self.metadata_size()
-    }
-}

@@ -13,6 +13,7 @@
 //! The `tar` crate is not used for two reasons. It cuts attribute values at newlines, which file
 //! capabilities contain, and it rejects headers that Docker accepts.
 
+mod compat;
 mod entry;
 mod header;
 mod holes;

@@ -428,23 +428,3 @@ impl<M: StateMachine> Stepped<M> {
         self.write_worker.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
-
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl<M: StateMachine> Stepped<M> {
-    pub fn letters(&mut self) -> Vec<(ReplicaId, SteppedPacket)> {
-        self.take_packets()
-    }
-
-    pub fn called(&mut self, peer: ReplicaId, address: Option<SocketAddr>) -> bool {
-        self.accept_connection(peer, address)
-    }
-
-    pub fn work_aside(&mut self) {
-        self.run_background_job()
-    }
-
-    pub fn begins_aside(&mut self) -> bool {
-        self.start_background_job()
-    }
-}

@@ -63,11 +63,3 @@ impl SteppedPacket {
         }
     }
 }
-
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl SteppedPacket {
-    pub fn may_stray(&self) -> bool {
-        self.tolerates_unreliable_delivery()
-    }
-}

@@ -9,7 +9,7 @@
 use crate::fleet::Fleet;
 use berth_model::container::StopOrder;
 use berth_model::disk_copy::{failed_copy_epoch, migration_token};
-use berth_model::mobility::Manner;
+use berth_model::mobility::MigrationMode;
 use berth_model::recovery::KEEPS_DISKS_LABEL;
 use berth_model::replaced_disk::{HAS_DELTA_LABEL, KEEP_EPOCH};
 use berth_model::{
@@ -53,7 +53,7 @@ fn orphaned_disks(fleet: &Fleet, host: HostId) -> impl Iterator<Item = (Containe
     let reachable = reachable.filter(move |(id, _)| keeps || !fleet.keeps_leftover(host, *id));
     // The epoch lets the node distinguish the orders for two moves in quick succession.
     reachable.map(move |(id, datastore)| {
-        let copy = fleet.last_delta_copy(id).filter(|it| it.manner == Manner::Cold);
+        let copy = fleet.last_delta_copy(id).filter(|it| it.manner == MigrationMode::Cold);
         let epoch = match copy {
             _ if fleet.keeps_leftover(host, id) => KEEP_EPOCH,
             Some(copy) if copy.copies.delta == Some(datastore) => {
@@ -74,7 +74,7 @@ fn migration_order(
     host: HostId,
     vm: &ContainerVm,
 ) -> Option<(ContainerId, VmOrder)> {
-    let migration = fleet.migration_of(vm.id).filter(|one| one.manner == Manner::Live)?;
+    let migration = fleet.migration_of(vm.id).filter(|one| one.manner == MigrationMode::Live)?;
     let (mut run, order) = (Box::new(run_order(fleet, host, vm)?), Box::new(migration.order()));
     let (copies, mut datastore) = (&migration.copies, vm.datastore?);
     let want = if host == migration.from {

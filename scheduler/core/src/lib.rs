@@ -16,6 +16,7 @@
 //! reads no clock and has no RNG. The crate does not depend on tokio, actix or raft.
 
 pub mod assignment;
+mod compat;
 pub mod detection;
 pub mod directory;
 pub mod fleet;

@@ -81,14 +81,6 @@ impl Liveness {
     }
 }
 
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl Liveness {
-    pub fn heard(&mut self, host: HostId) {
-        self.record_heartbeat(host)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -195,6 +195,11 @@ impl Scheduler {
         all
     }
 
+    /// Adds a controller's panic to this scheduler's report.
+    pub fn report_panic(&self, controller: &'static str) {
+        self.shared.check.panics.send_modify(|all| _ = all.insert(controller, super::clock::now()));
+    }
+
     /// Commits a command and waits until this replica has applied it. If the outcome is unknown,
     /// retries with the same idempotency key until the deadline.
     pub async fn submit(&self, request: Request) -> Result<Accepted, SubmitError> {

@@ -8,7 +8,7 @@ use super::machine::{Leadership, PublishedState};
 use super::proposer::{AppliedProposal, Proposer};
 use berth_metrics::scheduler::MigrationMetrics;
 use berth_model::command::{CommandBody, Principal};
-use berth_model::mobility::{Cause, Manner, Migration, MigrationOutcome, Move};
+use berth_model::mobility::{Cause, Migration, MigrationMode, MigrationOutcome, Move};
 use berth_model::{ContainerId, HostId, Resources, Timestamp};
 use berth_raft::ReplicaId;
 use berth_scheduler_core::fleet::Fleet;
@@ -210,7 +210,7 @@ impl MoverLoop {
                 let (total_ms, downtime_ms) = (cost.total_ms, cost.downtime_ms);
                 // Skip the metrics if `total_ms` is 0. A migration that the schedulers only learned
                 // of after a restore from backup has no measured duration or downtime.
-                if *migration_kind == Manner::Live && total_ms > 0 {
+                if *migration_kind == MigrationMode::Live && total_ms > 0 {
                     self.metrics.took(total_ms, downtime_ms, cost.sent.0);
                 } else {
                     self.metrics.copied(cost.sent.0);

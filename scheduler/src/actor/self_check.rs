@@ -44,6 +44,8 @@ pub(super) struct SelfCheck {
     pub backups: Option<BackupMetrics>,
     pub has_local_backups: bool,
     pub authority: Option<std::path::PathBuf>,
+    /// The time of each controller's last panic.
+    pub panics: watch::Sender<BTreeMap<&'static str, Instant>>,
     /// One sample for each minute, oldest first.
     pub history: watch::Sender<VecDeque<Sample>>,
 }
@@ -137,6 +139,10 @@ impl SelfCheck {
         let mut problems: BTreeSet<_> =
             checks.into_iter().filter_map(|(is_so, it)| is_so.then_some(it)).collect();
         problems.extend(key_problem.map(SchedulerProblem::KeyUnusable));
+        let panics = self.panics.borrow();
+        let recent = panics.iter().filter(|(_, at)| at.elapsed() < MINUTE * 60);
+        problems
+            .extend(recent.map(|(it, _)| SchedulerProblem::ControllerPanicked((*it).to_owned())));
         let rejections = self.rejections.0.borrow();
         problems.extend(
             rejections.values().filter(|(at, _)| at.elapsed() < MINUTE).map(|(_, it)| it.clone()),

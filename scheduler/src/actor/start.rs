@@ -224,6 +224,7 @@ pub async fn start(
         backups,
         has_local_backups: options.has_local_backups,
         authority: options.authority,
+        panics: Default::default(),
         history: Default::default(),
     });
     let checking =

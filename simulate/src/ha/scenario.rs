@@ -352,11 +352,3 @@ fn size(words: &[&str]) -> Option<Size> {
         _ => None,
     })
 }
-
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl Event {
-    pub fn is_of(&self, name: &str) -> bool {
-        self.has_subject(name)
-    }
-}

@@ -10,7 +10,7 @@ use super::scenario::{Event, Layout};
 use berth_model::availability::RecoveryState;
 use berth_model::command::CommandBody;
 use berth_model::migration::{MigrationCost, MigrationNumber};
-use berth_model::mobility::{Manner, Migration};
+use berth_model::mobility::{Migration, MigrationMode};
 use berth_model::{ContainerId, ContainerVm, Fact, HostId, Resources, Timestamp, VmState};
 use berth_node::keeper::decide::RunId;
 use berth_node_base::clock::Millis;
@@ -157,7 +157,7 @@ impl ScenarioWorld {
     /// hosts are reachable.
     fn settle_migrations(&mut self) {
         let (fleet, now) = (Arc::clone(&self.leader.fleet), self.leader.now);
-        for migration in fleet.migrations().filter(|one| one.manner == Manner::Live) {
+        for migration in fleet.migrations().filter(|one| one.manner == MigrationMode::Live) {
             let &Migration { number, container, epoch, from, to, since, .. } = migration;
             if now < since.0 + MIGRATION_MS || !self.decided.insert(number) {
                 continue;
@@ -218,7 +218,7 @@ impl ScenarioWorld {
             self.events.push(Event { second: self.second(), what: "fenced".to_owned(), names });
         }
         for one in fleet.migrations().filter(|one| before.migration(one.number).is_none()) {
-            let what = if one.manner == Manner::Live { "migrate" } else { "relocate" };
+            let what = if one.manner == MigrationMode::Live { "migrate" } else { "relocate" };
             self.record_event(what, one.container, &[one.from, one.to]);
         }
         for vm in fleet.containers() {

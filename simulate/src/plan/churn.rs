@@ -292,23 +292,3 @@ impl ChurnResults {
         report.check(case, "refusals_are_right", none_of(&self.wrong_refusals, detail));
     }
 }
-
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl ChurnResults {
-    pub fn tell(&self, report: &mut BenchReport, case: &str) {
-        self.add_figures(report, case)
-    }
-}
-
-#[doc(hidden)]
-impl<W: PlacementObserver> Churn<W> {
-    pub fn run_watched(
-        workload: Workload,
-        load: Load,
-        rules: &[(&str, RuleSpec)],
-        observer: impl FnOnce(&Fleet) -> W,
-    ) -> Result<(ChurnResults, W), EngineError> {
-        Self::run_observed(workload, load, rules, observer)
-    }
-}

@@ -15,7 +15,7 @@
 //! writers apart.
 //!
 //! This simulation tests the scheduler group. Each seed also runs [`outage`], which tests fencing
-//! and migration, and [`swarm`], which mixes the features of placement.
+//! and migration, and [`feature_mix`], which mixes the features of placement.
 //!
 //! Guarantees: the same seed gives the same run, down to the last byte of its trace. A panic in
 //! production code fails the run.
@@ -29,6 +29,7 @@ mod datastore;
 mod drive;
 mod false_reports;
 mod faults;
+pub mod feature_mix;
 mod fixture;
 mod hosts;
 mod invariants;
@@ -41,7 +42,6 @@ mod requests;
 mod rng;
 mod scheduler;
 mod sessions;
-pub mod swarm;
 mod time;
 mod trace;
 mod world;
@@ -96,14 +96,14 @@ pub enum SimulationVerdict {
     Fail,
 }
 
-/// Runs the scheduler group, outage and swarm simulations for one seed. Stops at the first failure,
+/// Runs the scheduler group, outage and feature-mix simulations for one seed. Stops at the first failure,
 /// so the trace ends there.
 pub fn run(options: Options, trace: Trace) -> Result<SimulationReport, berth_metrics::Error> {
     let outage::Outcome { report: outages, trace, .. } = outage::run(options, None, trace);
     if outages.verdict == SimulationVerdict::Fail {
         return Ok(outages);
     }
-    let swarm::Outcome { report: placement, trace, .. } = swarm::run(options, trace);
+    let feature_mix::Outcome { report: placement, trace, .. } = feature_mix::run(options, trace);
     if placement.verdict == SimulationVerdict::Fail {
         return Ok(placement);
     }
@@ -276,3 +276,6 @@ mod recorded;
 mod regressions;
 #[cfg(test)]
 mod tests;
+
+#[doc(hidden)]
+pub use crate::compat::in_simulation::*;

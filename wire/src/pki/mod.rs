@@ -437,9 +437,8 @@ fn since_epoch() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
-// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
-pub use self::store_credentials as keep;
+pub use crate::compat::in_pki::*;
 
 #[cfg(test)]
 mod tests {

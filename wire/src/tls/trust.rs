@@ -110,11 +110,3 @@ impl Pin {
         Self(Sha256::digest(certificate).into())
     }
 }
-
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl Trust {
-    pub fn anybody() -> Result<Self, rustls::Error> {
-        Self::accept_any_server()
-    }
-}

@@ -24,7 +24,7 @@ const END_TO_END: &str = "berth-tests::whole";
 const LIGHT_MODULES: [&str; 3] = ["tidy::", "manual::", "released_names::"];
 /// Tests of the node that need fixtures.
 const NODE_TESTS: [&str; 3] = ["berth-node::power_cut", "berth-node::real_guest", seaweedfs::TEST];
-const SWEEPS: &str = "test(/::(simulated_cells_pass_every_|swarm_seeds_pass_)/)";
+const SWEEPS: &str = "test(/::(simulated_cells_pass_every_|feature_mix_seeds_pass_)/)";
 /// Modules with unit tests that need root or a program of [`crate::tools::to_test_without_guests`].
 const HOST_TESTS: &[&str] = &[
     "(package(berth-guest) & test(/^operation::files::/))",

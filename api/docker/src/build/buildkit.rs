@@ -8,7 +8,7 @@
 //! engine without BuildKit, and would hide the reason.
 
 use super::engine::{Engine, RESPONSE_MAX, connection_error};
-use super::images::{self, Sourcing};
+use super::images::{self, Sourcing, start_engine};
 use super::messages::{self, ControlSolve, ControlSolved, FrontendSolve, FrontendSolved, Options};
 use super::{expect_upgrade, has_cache};
 use crate::answer::{self, Answer, Body};
@@ -119,7 +119,7 @@ impl Proxy {
 
 impl Upstream {
     async fn open(call: &Call) -> Result<Upstream, DockerError> {
-        let engine = Engine::start(call).await?;
+        let engine = start_engine(call).await?;
         let io = TokioIo::new(engine.upgrade("/grpc", &HeaderMap::new()).await?);
         let mut client = http2::Builder::new(TokioExecutor::new());
         let handshake = client.max_header_list_size(HEADERS_MAX).handshake(io);

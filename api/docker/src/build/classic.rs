@@ -2,7 +2,7 @@
 
 use super::context::Context;
 use super::engine::{Engine, forwarded, query};
-use super::images::{self, Lines, Sourcing};
+use super::images::{self, Lines, Sourcing, start_engine};
 use crate::answer::{self, Answer, BodySender};
 use crate::call::Call;
 use crate::error::DockerError;
@@ -26,7 +26,7 @@ pub async fn build(mut call: Call) -> Result<Answer, DockerError> {
         name => Some(call.view().await?.network(name)?.id.to_string()),
     };
     let upload = call.take_body();
-    let engine = Arc::new(Engine::start(&call).await?);
+    let engine = Arc::new(start_engine(&call).await?);
     let attachment = match network {
         Some(network) => Some(Attachment::new(engine.clone(), network).await?),
         None => None,

@@ -26,15 +26,11 @@ pub struct Engine {
 }
 
 impl Engine {
-    /// Starts the endpoint's builder if necessary. It stays up for as long as the result exists.
-    pub async fn start(context: &Context) -> Result<Engine, DockerError> {
+    /// Starts the endpoint's builder if necessary, and returns whether it has booted. It stays up for
+    /// as long as the engine exists.
+    pub async fn start(context: &Context) -> Result<(Engine, bool), DockerError> {
         let Started { builder, lease, has_booted } = builder::start(context, ping).await?;
-        let engine = Engine { builder, _lease: lease };
-        if has_booted {
-            super::images::prune_old(&engine).await;
-            super::eviction::evict(&engine, None).await;
-        }
-        Ok(engine)
+        Ok((Engine { builder, _lease: lease }, has_booted))
     }
 
     pub fn running(context: &Context, view: &View) -> Option<Engine> {

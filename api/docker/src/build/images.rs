@@ -294,3 +294,13 @@ where
     }
     Ok(())
 }
+
+/// Like [`Engine::start`], and frees space in a builder that has booted.
+pub async fn start_engine(context: &Context) -> Result<Engine, DockerError> {
+    let (engine, has_booted) = Engine::start(context).await?;
+    if has_booted {
+        prune_old(&engine).await;
+        super::eviction::evict(&engine, None).await;
+    }
+    Ok(engine)
+}

@@ -28,6 +28,7 @@ use berth_model::builder::CACHE_VOLUME;
 use engine::{Engine, query};
 use hyper::header::UPGRADE;
 use hyper::{Method, StatusCode};
+use images::start_engine;
 use serde_json::{Value, json};
 
 /// Filters accepted by `POST /build/prune`. Includes the label filters, which `docker system prune`
@@ -48,7 +49,7 @@ const PRUNE_FILTERS: &[&str] = &[
 /// `POST /session`: the connection over which BuildKit asks the client for files and secrets.
 pub(super) async fn session(call: Call) -> Result<Answer, DockerError> {
     expect_upgrade(&call)?;
-    let engine = Engine::start(&call).await?;
+    let engine = start_engine(&call).await?;
     let mut builder = engine.upgrade("/session", call.request.headers()).await?;
     let takeover = takeover::request_takeover(&call.request);
     tokio::spawn(async move {
@@ -97,7 +98,7 @@ pub(super) async fn prune(call: Call) -> Result<Answer, DockerError> {
             &json!({"CachesDeleted": null, "SpaceReclaimed": 0}),
         ));
     }
-    let engine = Engine::start(&call).await?;
+    let engine = start_engine(&call).await?;
     let freed = images::prune(&engine).await?;
     let target = format!("/build/prune?{}", call.request.uri().query().unwrap_or_default());
     let report = engine.json(Method::POST, &target).await?;

@@ -2,7 +2,6 @@
 
 use crate::answer::{self, Answer};
 use crate::call::Call;
-use crate::disk_use;
 use crate::error::DockerError;
 use berth_api_operations::View;
 use berth_api_operations::clock;
@@ -21,7 +20,7 @@ use berth_model::stream::StreamRequest;
 use berth_model::volume::Mount;
 use berth_model::{ContainerVm, HealthReport, ImageId, VmState};
 use hyper::StatusCode;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 pub async fn inspect(call: &Call) -> Result<Answer, DockerError> {
     let view = call.view().await?;
@@ -51,7 +50,7 @@ pub async fn inspect(call: &Call) -> Result<Answer, DockerError> {
     }
     if call.query.truth("size") {
         let sizes = sizes(call, &view, std::iter::once(vm)).await;
-        disk_use::add_sizes(&mut body, &view, vm, &sizes);
+        add_sizes(&mut body, &view, vm, &sizes);
     }
     Ok(answer::json(StatusCode::OK, &body))
 }
@@ -157,7 +156,7 @@ pub async fn list(call: &Call) -> Result<Answer, DockerError> {
                     if has_annotations && let Some(annotations) = listing::annotations(vm) {
                         line["HostConfig"]["Annotations"] = annotations;
                     }
-                    disk_use::add_sizes(&mut line, &view, vm, &sizes);
+                    add_sizes(&mut line, &view, vm, &sizes);
                     line
                 });
                 answer::json(StatusCode::OK, &Value::Array(lines.collect()))
@@ -200,4 +199,12 @@ pub fn inspect_context<'a>(view: &'a View, vm: &ContainerVm) -> InspectContext<'
             .endpoint(view.endpoint)
             .is_some_and(|endpoint| !endpoint.shows_placement_labels()),
     }
+}
+
+/// Adds `SizeRw` and `SizeRootFs` to a container's JSON, if its size is known.
+pub fn add_sizes(line: &mut Value, view: &View, vm: &ContainerVm, sizes: &Sizes) {
+    let Some(layer_size) = sizes.get(&vm.id) else { return };
+    let image = view.fleet.image(view.endpoint, vm.spec.image).map_or(0, |image| image.size.0);
+    line["SizeRw"] = json!(layer_size.0);
+    line["SizeRootFs"] = json!(layer_size.0 + image);
 }

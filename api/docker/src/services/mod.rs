@@ -4,6 +4,7 @@ pub(super) mod logs;
 pub(super) mod swarm;
 pub(super) mod tasks;
 
+use super::call::read_json;
 use crate::answer::{self, Answer};
 use crate::call::{Call, created};
 use crate::error::DockerError;
@@ -11,7 +12,6 @@ use crate::images::registry;
 use berth_api_operations::services;
 use berth_api_operations::translate::filter::Filters;
 use berth_api_operations::translate::service;
-use berth_model::service::ServiceSpec;
 use hyper::StatusCode;
 use serde_json::{Value, json};
 
@@ -75,10 +75,4 @@ pub(super) async fn delete(call: &Call) -> Result<Answer, DockerError> {
     let id = view.service(&call.name)?.id;
     services::remove(call, &view, id).await?;
     Ok(answer::empty(StatusCode::OK))
-}
-
-async fn read_json(call: &mut Call) -> Result<Value, DockerError> {
-    let body = call.body(ServiceSpec::TEXT_MAX).await?;
-    serde_json::from_slice(&body)
-        .map_err(|error| DockerError::bad(format!("invalid JSON: {error}")))
 }

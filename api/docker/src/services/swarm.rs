@@ -20,7 +20,7 @@ pub async fn view(call: &Call) -> Result<View, DockerError> {
 }
 
 pub async fn init(mut call: Call) -> Result<Answer, DockerError> {
-    let request = InitRequest::read(super::read_json(&mut call).await?)?;
+    let request = InitRequest::read(crate::call::read_json(&mut call).await?)?;
     let node = services::swarm::init(&call, &call.view().await?, request).await?;
     Ok(answer::json(StatusCode::OK, &json!(node)))
 }

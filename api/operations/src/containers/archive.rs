@@ -2,7 +2,7 @@
 
 use super::compression::ArchiveCompression;
 use super::download::{self, Chunks};
-use super::{guest_operations, offline_copy};
+use super::{cp_while_stopped, guest_operations};
 use crate::streams::{StreamChunk, StreamError};
 use crate::{Context, ErrorKind, OperationError, Target};
 use berth_model::DockerAction;
@@ -12,7 +12,7 @@ use berth_model::view::bounds::ARCHIVE_BYTES_MAX;
 use bytes::Bytes;
 use futures_util::{Stream, TryStreamExt};
 
-pub use offline_copy::Copy;
+pub use cp_while_stopped::Copy;
 
 /// Number of archive bytes sent to the node at once. A multiple of the payload size of a message to
 /// the guest agent, so that those messages are full however the client splits its upload.
@@ -86,7 +86,7 @@ pub async fn write(
             match receiver.next().await {
                 Ok(None) => return Ok(()),
                 Ok(Some(StreamChunk::Output { data, .. }))
-                    if reply.len() <= offline_copy::REPLY_MAX =>
+                    if reply.len() <= cp_while_stopped::REPLY_MAX =>
                 {
                     reply.extend_from_slice(&data);
                 }

@@ -3,6 +3,7 @@
 pub mod archive;
 pub mod change;
 pub mod compression;
+mod cp_while_stopped;
 pub mod create;
 pub mod download;
 pub mod exec;
@@ -13,7 +14,6 @@ pub mod guest_replies;
 pub mod input;
 pub mod logs;
 pub mod mounting;
-mod offline_copy;
 pub mod output;
 pub mod reservation;
 pub mod run;

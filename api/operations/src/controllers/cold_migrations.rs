@@ -3,8 +3,8 @@
 //! Guarantees: a new leader continues each migration. A copy stops as soon as its migration has ended.
 
 use super::disk_relay::{Relay, RelayError};
-use super::{Controllers, is_leader, submit_own};
-use crate::listener::stopped;
+use super::driver::{Controller, Job, Pass, PassError};
+use super::{Controllers, submit_own};
 use crate::streams::StreamError;
 use berth_model::Bytes;
 use berth_model::command::CommandBody;
@@ -18,7 +18,6 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::task::{AbortHandle, JoinSet};
 
 /// The interval between checks while the fleet does not change.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -26,35 +25,36 @@ const PERIOD: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(50);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
-pub async fn run(controllers: Arc<Controllers>) {
-    tokio::select! {
-        () = stopped(controllers.stop.clone()) => {}
-        () = reconcile(&controllers) => {}
+pub(super) struct ColdMigrations {
+    controllers: Arc<Controllers>,
+    running: BTreeMap<MigrationNumber, Job>,
+}
+
+impl From<Arc<Controllers>> for ColdMigrations {
+    fn from(controllers: Arc<Controllers>) -> Self {
+        Self { controllers, running: Default::default() }
     }
 }
 
-async fn reconcile(controllers: &Arc<Controllers>) {
-    let mut fleets = controllers.scheduler.watch();
-    let (mut tasks, mut running) =
-        (JoinSet::new(), BTreeMap::<MigrationNumber, AbortHandle>::new());
-    loop {
-        while tasks.try_join_next().is_some() {}
-        let mut before = std::mem::take(&mut running);
-        let leads = is_leader(controllers);
-        let fleet = fleets.borrow_and_update().clone();
-        for open in fleet.offline_copies().filter(|_| leads && fleet.roll_call().is_none()) {
-            let task = before.remove(&open.number).filter(|task| !task.is_finished());
+impl Controller for ColdMigrations {
+    const NAME: &str = "cold_migrations";
+    const PERIOD: Duration = PERIOD;
+    const AFTER_CHANGE: Option<Duration> = Some(PAUSE);
+
+    async fn pass(&mut self, pass: &Pass) -> Result<(), PassError> {
+        let (fleet, mut before) = (&pass.fleet, std::mem::take(&mut self.running));
+        for open in fleet.offline_copies().filter(|_| fleet.roll_call().is_none()) {
+            let job = before.remove(&open.number).filter(Job::is_running);
             let begin = || {
-                tasks.spawn(migrate(Arc::clone(controllers), disks_of(&fleet, open), open.clone()))
+                pass.spawn(migrate(
+                    Arc::clone(&self.controllers),
+                    disks_of(fleet, open),
+                    open.clone(),
+                ))
             };
-            running.insert(open.number, task.unwrap_or_else(begin));
+            self.running.insert(open.number, job.unwrap_or_else(begin));
         }
-        before.values().for_each(AbortHandle::abort);
-        drop(fleet);
-        if leads {
-            let _ = tokio::time::timeout(PERIOD, fleets.changed()).await;
-        }
-        tokio::time::sleep(if leads { PAUSE } else { PERIOD }).await;
+        Ok(())
     }
 }
 

@@ -3,8 +3,8 @@
 //! Guarantees: a datastore that hangs does not delay the others. The results of two scans are not
 //! interleaved in the log.
 
-use super::{Controllers, can_serve_volumes, is_leader, submit_own};
-use crate::listener::stopped;
+use super::driver::{Controller, Job, Pass, PassError};
+use super::{Controllers, can_serve_volumes, submit_own};
 use berth_model::command::CommandBody;
 use berth_model::recovery::KEEPS_DISKS_LABEL;
 use berth_model::stream::{DiskRequest, StreamRequest};
@@ -15,38 +15,46 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
-use tokio::task::JoinHandle;
 
-const PERIOD: Duration = Duration::from_millis(500);
 const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 const SCANS_MAX: usize = 256;
 
-pub async fn run(controllers: Arc<Controllers>) {
-    let (mut scans, turn) =
-        (BTreeMap::<DatastoreId, JoinHandle<()>>::new(), Arc::new(Mutex::new(())));
-    loop {
-        tokio::select! {
-            () = stopped(controllers.stop.clone()) => return scans.values().for_each(JoinHandle::abort),
-            () = tokio::time::sleep(PERIOD) => {}
-        }
-        scans.retain(|_, scan| !scan.is_finished());
-        let fleet = controllers.scheduler.watch().borrow().clone();
-        if !is_leader(&controllers) || fleet.lineage().is_none_or(|it| !it.is_recovered) {
-            continue;
+pub(super) struct DatastoreScans {
+    controllers: Arc<Controllers>,
+    scans: BTreeMap<DatastoreId, Job>,
+    turn: Arc<Mutex<()>>,
+}
+
+impl From<Arc<Controllers>> for DatastoreScans {
+    fn from(controllers: Arc<Controllers>) -> Self {
+        Self { controllers, scans: Default::default(), turn: Default::default() }
+    }
+}
+
+impl Controller for DatastoreScans {
+    const NAME: &str = "datastore_scans";
+    const PERIOD: Duration = Duration::from_millis(500);
+
+    async fn pass(&mut self, pass: &Pass) -> Result<(), PassError> {
+        let fleet = &pass.fleet;
+        self.scans.retain(|_, scan| scan.is_running());
+        if fleet.lineage().is_none_or(|it| !it.is_recovered) {
+            return Ok(());
         }
         for id in fleet.datastores().map(|it| it.id).filter(|id| fleet.needs_scan(*id)) {
-            if scans.contains_key(&id) || scans.len() >= SCANS_MAX {
+            if self.scans.contains_key(&id) || self.scans.len() >= SCANS_MAX {
                 continue;
             }
-            let Some(host) = disk_host(&fleet, id).cloned() else { continue };
-            let (controllers, turn) = (controllers.clone(), turn.clone());
+            let Some(host) = disk_host(fleet, id).cloned() else { continue };
+            let (controllers, turn) = (self.controllers.clone(), self.turn.clone());
             let task = async move {
                 if let Err(error) = scan(&controllers, &host, id, &turn).await {
                     tracing::warn!(datastore = %id, error, "cannot scan a datastore; will retry");
                 }
             };
-            scans.insert(id, tokio::spawn(task));
+            self.scans.insert(id, pass.spawn(task));
         }
+        Ok(())
     }
 }
 

@@ -9,7 +9,7 @@
 //! After an image did not fit on a datastore, the node frees as much space as it can.
 
 use super::Controllers;
-use crate::listener::stopped;
+use super::driver::{Controller, Job, Pass, PassError};
 use crate::streams::{StreamChunk, StreamError};
 use berth_model::stream::StreamRequest;
 use berth_model::{DatastoreId, Host};
@@ -25,47 +25,51 @@ const PERIOD: Duration = Duration::from_secs(300);
 /// The prefix is identical in every berth release.
 const FULL: &str = "no space left on datastore";
 
-/// Collects unused images on every datastore, periodically and on request, until the controllers
-/// are stopped.
-pub async fn run(controllers: Arc<Controllers>) {
-    let mut collectors = BTreeMap::new();
-    loop {
-        let requested = tokio::select! {
-            () = stopped(controllers.stop.clone()) => return,
-            () = controllers.unneeded.notified() => true,
-            () = tokio::time::sleep(PERIOD) => false,
-        };
-        let status = controllers.scheduler.replica();
-        if !requested && status.leader != Some(status.id) {
-            continue;
-        }
-        let fleet = controllers.scheduler.watch().borrow().clone();
-        for id in fleet.datastores().map(|datastore| datastore.id) {
-            let collector = || start_collector(controllers.clone(), id);
-            collectors.entry(id).or_insert_with(collector).notify_one();
-        }
+pub(super) struct ImageGc {
+    controllers: Arc<Controllers>,
+    collectors: BTreeMap<DatastoreId, (Arc<Notify>, Job)>,
+}
+
+impl From<Arc<Controllers>> for ImageGc {
+    fn from(controllers: Arc<Controllers>) -> Self {
+        Self { controllers, collectors: Default::default() }
     }
 }
 
-/// Spawns the image garbage collector of one datastore, and returns the `Notify` that triggers a
-/// collection. Notifications during a collection trigger one more collection. Collections never
-/// overlap, because each would block another thread of the node if the storage hangs.
-fn start_collector(controllers: Arc<Controllers>, datastore: DatastoreId) -> Arc<Notify> {
-    let trigger = Arc::new(Notify::new());
-    let wakeup = trigger.clone();
-    tokio::spawn(async move {
-        loop {
-            let collecting = async {
-                wakeup.notified().await;
-                free_space(&controllers, datastore).await;
-            };
-            tokio::select! {
-                () = stopped(controllers.stop.clone()) => return,
-                () = collecting => {}
-            }
+impl Controller for ImageGc {
+    const NAME: &str = "image_gc";
+    const PERIOD: Duration = PERIOD;
+
+    async fn pass(&mut self, pass: &Pass) -> Result<(), PassError> {
+        self.collectors
+            .retain(|id, (_, job)| job.is_running() && pass.fleet.datastore(*id).is_some());
+        for id in pass.fleet.datastores().map(|datastore| datastore.id) {
+            let (trigger, _) = self.collectors.entry(id).or_insert_with(|| {
+                let trigger = Arc::new(Notify::new());
+                (trigger.clone(), pass.spawn(collect(self.controllers.clone(), id, trigger)))
+            });
+            trigger.notify_one();
         }
-    });
-    trigger
+        Ok(())
+    }
+
+    /// Followers collect too.
+    fn step_down(&mut self, _: Self) {}
+}
+
+/// Notifications during a collection trigger one more collection. Collections never overlap,
+/// because each would block another thread of the node if the storage hangs.
+async fn collect(controllers: Arc<Controllers>, datastore: DatastoreId, trigger: Arc<Notify>) {
+    loop {
+        trigger.notified().await;
+        free_space(&controllers, datastore).await;
+    }
+}
+
+/// Collects unused images on every datastore, periodically and on request, until the controllers
+/// are stopped.
+pub async fn run(controllers: Arc<Controllers>) {
+    controllers.run(&controllers.unneeded, || ImageGc::from(controllers.clone())).await;
 }
 
 /// Whether a node's error means that the datastore is full.

@@ -1,13 +1,13 @@
-//! The leader's background loops: image garbage collection, volume removal, volume jobs, volume
-//! schedules, file servers, offline disk copies, the stored objects of drained clusters, and datastore scans.
+//! The leader's controllers: image garbage collection, volume removal, volume jobs, volume
+//! schedules, file servers, cold migrations, the stored objects of drained clusters, and datastore scans.
 //! The controller of services is in `services`, because it calls operations.
 //!
-//! Every replica runs the loops, and they act only while it leads. They keep no state that a new
-//! leader needs: their work is recorded in the fleet.
+//! Each is a `Controller`, and `driver` runs it.
 
 mod cold_migrations;
 mod datastore_scan;
 mod disk_relay;
+pub(crate) mod driver;
 mod evacuation;
 mod file_servers;
 pub mod image_gc;
@@ -20,11 +20,13 @@ pub mod volume_schedules;
 
 pub use datastore_scan::disk_host;
 
+use crate::listener::stopped;
 use crate::streams::Streams;
 use berth_metrics::api::ApiMetrics;
 use berth_model::command::{CommandBody, Principal};
 use berth_model::{DatastoreId, EndpointId, Host, HostState, IdempotencyKey, RequestId};
 use berth_scheduler::{Fleet, Request, Scheduler, SubmitError};
+use driver::{Controller, Replica};
 use sha2::{Digest as _, Sha256};
 use std::sync::Arc;
 use std::time::Duration;
@@ -72,14 +74,51 @@ impl Controllers {
     pub fn start(self: &Arc<Self>) {
         self.started.call_once(|| {
             tokio::spawn(image_gc::run(self.clone()));
-            tokio::spawn(datastore_scan::run(self.clone()));
-            tokio::spawn(file_servers::run(self.clone()));
             tokio::spawn(volume_removal::run(self.clone()));
-            tokio::spawn(volume_jobs::run(self.clone()));
-            tokio::spawn(cold_migrations::run(self.clone()));
-            tokio::spawn(evacuation::run(self.clone()));
-            tokio::spawn(volume_schedules::run(self.clone()));
+            self.spawn(datastore_scan::DatastoreScans::from);
+            self.spawn(file_servers::FileServers::from);
+            self.spawn(volume_jobs::VolumeJobs::from);
+            self.spawn(cold_migrations::ColdMigrations::from);
+            self.spawn(evacuation::Evacuation::from);
+            self.spawn(volume_schedules::VolumeSchedules::from);
         });
+    }
+
+    /// Starts a controller that acts only on the leader.
+    pub(crate) fn spawn<C: Controller>(
+        self: &Arc<Self>,
+        create: impl Fn(Arc<Self>) -> C + Send + Sync + 'static,
+    ) {
+        let this = self.clone();
+        tokio::spawn(async move { this.run(&Notify::new(), || create(this.clone())).await });
+    }
+
+    async fn run<C: Controller>(self: &Arc<Self>, requests: &Notify, create: impl Fn() -> C) {
+        self.metrics.controllers.add(C::NAME);
+        tokio::select! {
+            () = stopped(self.stop.clone()) => {}
+            () = driver::drive(self.clone(), requests, create) => {}
+        }
+    }
+}
+
+impl Replica for Controllers {
+    fn fleets(&self) -> driver::Fleets {
+        Box::new(self.scheduler.watch())
+    }
+
+    fn is_leader(&self) -> bool {
+        let status = self.scheduler.replica();
+        status.leader == Some(status.id)
+    }
+
+    fn record_success(&self, controller: &'static str) {
+        self.metrics.controllers.succeeded(controller, crate::clock::now().0);
+    }
+
+    fn record_panic(&self, controller: &'static str) {
+        self.metrics.controllers.panicked(controller);
+        self.scheduler.report_panic(controller);
     }
 }
 
@@ -91,12 +130,6 @@ pub fn host_on(fleet: &Fleet, datastore: DatastoreId) -> Option<&Host> {
 /// Whether the host is connected and its node supports volumes.
 pub fn can_serve_volumes(host: &Host) -> bool {
     matches!(host.state, HostState::Connected { .. }) && host.facts.knows_volumes()
-}
-
-/// Whether this replica is the leader.
-pub(crate) fn is_leader(controllers: &Controllers) -> bool {
-    let status = controllers.scheduler.replica();
-    status.leader == Some(status.id)
 }
 
 /// Submits a command with this scheduler as the principal.
@@ -151,6 +184,5 @@ pub fn is_in_service(host: &Host) -> bool {
     matches!(host.state, HostState::Connected { .. }) && !host.maintenance
 }
 
-// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
-pub use self::can_serve_volumes as is_there;
+pub use crate::compat::in_controllers::*;

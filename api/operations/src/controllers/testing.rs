@@ -207,15 +207,3 @@ fn facts(n: u8) -> HostFacts {
         supply: Supply::default(),
     }
 }
-
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl Cell {
-    pub fn tell(&mut self, state: JobState) {
-        self.report_job(state)
-    }
-
-    pub fn begin(&mut self, work: VolumeWork) {
-        self.start_job(work)
-    }
-}

@@ -13,8 +13,8 @@
 
 mod relayed;
 
-use super::{Controllers, is_leader, submit_once, submit_own};
-use crate::listener::stopped;
+use super::driver::{Controller, Job, Pass, PassError};
+use super::{Controllers, submit_once, submit_own};
 use crate::streams::{StreamChunk, StreamError};
 use berth_model::command::CommandBody;
 use berth_model::recovery::KEEPS_DISKS_LABEL;
@@ -30,7 +30,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
-use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 /// The interval between checks for volume jobs while the fleet does not change.
@@ -68,64 +67,43 @@ struct JobOrder {
 /// A job in progress. Dropping this value aborts the job's task.
 struct RunningJob {
     order: JobOrder,
-    task: JoinHandle<()>,
-}
-
-impl Drop for RunningJob {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
+    task: Job,
 }
 
 /// The jobs that this replica runs while it is the leader.
-#[derive(Default)]
-struct JobRunner {
+pub(super) struct VolumeJobs {
+    controllers: Arc<Controllers>,
     jobs: BTreeMap<VolumeId, RunningJob>,
     /// The earliest time at which each volume's job may start.
     not_before: BTreeMap<VolumeId, Instant>,
     slots: BTreeMap<HostId, Arc<Semaphore>>,
 }
 
-/// Runs volume jobs whenever this replica is the leader, until the controllers are stopped.
-pub async fn run(controllers: Arc<Controllers>) {
-    tokio::select! {
-        () = stopped(controllers.stop.clone()) => {}
-        () = run_when_leader(&controllers) => {}
-    }
-}
-
-async fn run_when_leader(controllers: &Arc<Controllers>) {
-    loop {
-        if is_leader(controllers) {
-            lead(controllers).await;
+impl From<Arc<Controllers>> for VolumeJobs {
+    fn from(controllers: Arc<Controllers>) -> Self {
+        Self {
+            controllers,
+            jobs: Default::default(),
+            not_before: Default::default(),
+            slots: Default::default(),
         }
-        tokio::time::sleep(PERIOD).await;
     }
 }
 
-/// Runs volume jobs until this replica loses leadership, and then aborts the jobs' tasks.
-async fn lead(controllers: &Arc<Controllers>) {
-    let mut fleets = controllers.scheduler.watch();
-    let mut runner = JobRunner::default();
-    while is_leader(controllers) {
-        let fleet = fleets.borrow_and_update().clone();
-        runner.reconcile(controllers, &fleet);
-        // Also wake up periodically, because a job's retry delay can expire without a change to the
-        // fleet.
-        let _ = tokio::time::timeout(PERIOD, fleets.changed()).await;
-        tokio::time::sleep(PAUSE).await;
-    }
-}
+impl Controller for VolumeJobs {
+    const NAME: &str = "volume_jobs";
+    const PERIOD: Duration = PERIOD;
+    const AFTER_CHANGE: Option<Duration> = Some(PAUSE);
 
-impl JobRunner {
-    fn reconcile(&mut self, controllers: &Arc<Controllers>, fleet: &Fleet) {
+    async fn pass(&mut self, pass: &Pass) -> Result<(), PassError> {
+        let fleet = &pass.fleet;
         let now = Instant::now();
         self.not_before.retain(|_, until| *until > now);
         let mut jobs = BTreeMap::new();
         for volume in fleet.busy_volumes() {
             let id = volume.id;
             let previous =
-                self.jobs.remove(&id).filter(|running_job| !running_job.task.is_finished());
+                self.jobs.remove(&id).filter(|running_job| running_job.task.is_running());
             if previous.is_none() && self.not_before.contains_key(&id) {
                 continue;
             }
@@ -138,7 +116,7 @@ impl JobRunner {
                     self.not_before.insert(id, now + RETRY_INTERVAL);
                 }
                 (None, Some(order)) => {
-                    jobs.insert(id, self.begin(controllers, id, order));
+                    jobs.insert(id, self.begin(pass, id, order));
                 }
                 (None, None) => {
                     self.not_before.insert(id, now + PERIOD);
@@ -146,18 +124,16 @@ impl JobRunner {
             }
         }
         self.jobs = jobs;
+        Ok(())
     }
+}
 
-    fn begin(
-        &mut self,
-        controllers: &Arc<Controllers>,
-        id: VolumeId,
-        order: JobOrder,
-    ) -> RunningJob {
+impl VolumeJobs {
+    fn begin(&mut self, pass: &Pass, id: VolumeId, order: JobOrder) -> RunningJob {
         let slots = self.slots.entry(order.host);
         let slots = slots.or_insert_with(|| Arc::new(Semaphore::new(JOBS_PER_HOST_MAX))).clone();
         let slots = needs_slot(&order).then_some(slots);
-        let task = tokio::spawn(run_job(Arc::clone(controllers), id, order.clone(), slots));
+        let task = pass.spawn(run_job(Arc::clone(&self.controllers), id, order.clone(), slots));
         RunningJob { order, task }
     }
 }

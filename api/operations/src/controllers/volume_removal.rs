@@ -6,49 +6,44 @@
 //! deleted during a roll call. A deletion that fails or times out is retried, and delays other
 //! datastores by at most one round.
 
-use super::{Controllers, host_on, is_leader, submit_own};
-use crate::listener::stopped;
+use super::driver::{Controller, Pass, PassError};
+use super::{Controllers, host_on, submit_own};
 use crate::streams::StreamError;
 use berth_model::command::CommandBody;
 use berth_model::stream::{StreamRequest, VolumeStreamRequest};
 use berth_model::{DatastoreId, Host, Volume, VolumePlace};
-use berth_scheduler::Consistency;
+use berth_scheduler::{Consistency, Fleet};
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The interval at which the leader checks for disks to delete.
-const PERIOD: Duration = Duration::from_secs(10);
+pub(super) struct VolumeRemoval {
+    controllers: Arc<Controllers>,
+}
 
-/// Deletes the disks of removed volumes until the controllers are stopped.
-pub async fn run(controllers: Arc<Controllers>) {
-    loop {
-        let round = async {
-            let notified = tokio::select! {
-                () = controllers.removals.notified() => true,
-                () = tokio::time::sleep(PERIOD) => false,
-            };
-            if notified || is_leader(&controllers) {
-                remove_all(&controllers).await;
-            }
-        };
-        tokio::select! {
-            () = stopped(controllers.stop.clone()) => return,
-            () = round => {}
-        }
+impl From<Arc<Controllers>> for VolumeRemoval {
+    fn from(controllers: Arc<Controllers>) -> Self {
+        Self { controllers }
     }
 }
 
-async fn remove_all(controllers: &Controllers) {
-    let reading = match controllers.scheduler.read(Consistency::Linearizable).await {
-        Ok(reading) => reading,
-        Err(error) => {
-            tracing::debug!(%error, "deletion of volume disks is waiting for a leader");
-            return;
-        }
-    };
-    let fleet = &reading.fleet;
+impl Controller for VolumeRemoval {
+    const NAME: &str = "volume_removal";
+    const PERIOD: Duration = Duration::from_secs(10);
+
+    async fn pass(&mut self, _: &Pass) -> Result<(), PassError> {
+        let reading = self.controllers.scheduler.read(Consistency::Linearizable).await?;
+        remove_all(&self.controllers, &reading.fleet).await;
+        Ok(())
+    }
+}
+
+pub(super) async fn run(controllers: Arc<Controllers>) {
+    controllers.run(&controllers.removals, || VolumeRemoval::from(controllers.clone())).await;
+}
+
+async fn remove_all(controllers: &Controllers, fleet: &Fleet) {
     if fleet.roll_call().is_some() {
         return;
     }

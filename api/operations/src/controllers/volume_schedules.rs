@@ -8,10 +8,10 @@
 //! Does not: catch up on missed intervals, or prune old snapshots and backups. Each job prunes its
 //! own series.
 
+use super::driver::{Controller, Pass, PassError};
 use super::volume_jobs::is_possible;
-use super::{Controllers, is_leader, submit_own};
+use super::{Controllers, submit_own};
 use crate::clock;
-use crate::listener::stopped;
 use berth_model::command::CommandBody;
 use berth_model::volume::series;
 use berth_model::{JobState, Timestamp, Volume, VolumeId, VolumeSchedule, VolumeState, VolumeWork};
@@ -31,19 +31,27 @@ const AFTER_FAILURE_MS: u64 = 15 * MINUTE_MS;
 /// When this replica last tried to start each schedule's job on each volume.
 type LastAttempts = BTreeMap<(VolumeId, String), Timestamp>;
 
-/// Periodically starts the scheduled volume jobs that are due, until the controllers are stopped.
-pub(super) async fn run(controllers: Arc<Controllers>) {
-    let mut attempts = LastAttempts::new();
-    loop {
-        tokio::select! {
-            () = stopped(controllers.stop.clone()) => return,
-            () = tokio::time::sleep(PERIOD) => {}
-        }
-        if is_leader(&controllers) {
-            start_due(&controllers, &mut attempts).await;
-        } else {
-            controllers.metrics.volumes_overdue.set(0);
-        }
+pub(super) struct VolumeSchedules {
+    controllers: Arc<Controllers>,
+    attempts: LastAttempts,
+}
+
+impl From<Arc<Controllers>> for VolumeSchedules {
+    fn from(controllers: Arc<Controllers>) -> Self {
+        Self { controllers, attempts: Default::default() }
+    }
+}
+
+impl Controller for VolumeSchedules {
+    const NAME: &str = "volume_schedules";
+    const PERIOD: Duration = PERIOD;
+
+    async fn pass(&mut self, _: &Pass) -> Result<(), PassError> {
+        start_due(&self.controllers, &mut self.attempts).await
+    }
+
+    fn step_down(&mut self, _: Self) {
+        self.controllers.metrics.volumes_overdue.set(0);
     }
 }
 
@@ -53,14 +61,11 @@ pub fn name_at(series: &str, now: Timestamp) -> String {
     format!("{series}-{}", time.unwrap_or_default().format("%Y%m%dT%H%M%SZ"))
 }
 
-async fn start_due(controllers: &Controllers, attempts: &mut LastAttempts) {
-    let reading = match controllers.scheduler.read(Consistency::Linearizable).await {
-        Ok(reading) => reading,
-        Err(error) => {
-            tracing::debug!(%error, "volume schedules are waiting for a leader");
-            return;
-        }
-    };
+async fn start_due(
+    controllers: &Controllers,
+    attempts: &mut LastAttempts,
+) -> Result<(), PassError> {
+    let reading = controllers.scheduler.read(Consistency::Linearizable).await?;
     let (fleet, now) = (&reading.fleet, clock::now());
     controllers.metrics.volumes_overdue.set(i64::try_from(overdue(fleet, now)).unwrap_or(i64::MAX));
     attempts.retain(|(id, name), at| {
@@ -77,14 +82,11 @@ async fn start_due(controllers: &Controllers, attempts: &mut LastAttempts) {
             }
             // An error other than a rejection affects the whole cell, so starting the remaining
             // jobs would fail too.
-            Err(error) => {
-                tracing::debug!(%error, "volume schedules are waiting for the cell to accept \
-                     commands");
-                return;
-            }
+            Err(error) => return Err(error.into()),
         }
         attempts.insert((id, schedule), now);
     }
+    Ok(())
 }
 
 /// Returns the jobs that are due, each with its volume and the name of its schedule.

@@ -6,8 +6,7 @@
 
 use super::tasks;
 use crate::access::Caller;
-use crate::controllers::is_leader;
-use crate::listener::stopped;
+use crate::controllers::driver::{Controller, PAUSE_AFTER_PANIC, Pass, PassError};
 use crate::{Cause, Context, ErrorKind, OperationError, Operations, View, clock};
 use berth_model::command::Principal;
 use berth_model::service::{Service, ServiceStep};
@@ -15,6 +14,7 @@ use berth_model::view::SYSTEM_ENDPOINT;
 use berth_model::{ServiceId, Timestamp};
 use berth_scheduler::Fleet;
 use berth_scheduler_core::services::{ServicePlan, plan};
+use futures_util::future::{BoxFuture, FutureExt as _};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use rand::seq::SliceRandom as _;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,11 +22,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Minimum time between two passes, so that one pass covers a burst of changes.
-const PACE: Duration = Duration::from_millis(10);
-/// After a long pass, the pause is this many times as long, so that large services leave the CPU to the
-/// scheduler.
-const IDLE_RATIO: u32 = 3;
 const SWEEP: Duration = Duration::from_secs(5);
 /// The pause after a failure to create or start tasks doubles between these bounds.
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
@@ -53,50 +48,76 @@ struct Schedule {
     swept: BTreeSet<ServiceId>,
 }
 
+struct Services {
+    operations: Arc<Operations>,
+    schedule: Schedule,
+    sweep: Instant,
+    jobs: FuturesUnordered<BoxFuture<'static, (ServiceId, Option<Placing>)>>,
+}
+
 impl Operations {
-    /// Spawns all controllers on the current runtime, unless another server has done so.
+    /// Spawns all controllers on the current runtime. Later calls with the same shared state do nothing.
     pub fn start_controllers(self: &Arc<Self>) {
         self.controllers.start();
-        self.controllers.services_started.call_once(|| drop(tokio::spawn(run(Arc::clone(self)))));
+        let operations = Arc::clone(self);
+        let create = move |_| Services {
+            operations: operations.clone(),
+            schedule: Schedule::default(),
+            sweep: Instant::now(),
+            jobs: FuturesUnordered::new(),
+        };
+        self.controllers.services_started.call_once(|| self.controllers.spawn(create));
     }
 }
 
-/// Runs until the controllers are stopped.
-async fn run(operations: Arc<Operations>) {
-    let (mut fleets, mut jobs) = (operations.scheduler.watch(), FuturesUnordered::new());
-    let (mut schedule, mut sweep) = (Schedule::default(), Instant::now());
-    loop {
-        let fleet = Arc::clone(&fleets.borrow_and_update());
-        let began = Instant::now();
-        let is_sweep = sweep <= began;
+impl Controller for Services {
+    const NAME: &str = "services";
+    const PERIOD: Duration = SWEEP;
+    const AFTER_CHANGE: Option<Duration> = Some(Duration::ZERO);
+    /// Large services must leave the CPU to the scheduler.
+    const IDLE_RATIO: u32 = 3;
+
+    async fn pass(&mut self, pass: &Pass) -> Result<(), PassError> {
+        if pass.fleet.roll_call().is_some() {
+            self.schedule.forget();
+            return Ok(());
+        }
+        let is_sweep = self.sweep <= Instant::now();
         if is_sweep {
-            sweep = Instant::now() + SWEEP;
+            self.sweep = Instant::now() + SWEEP;
         }
-        if is_leader(&operations.controllers) && fleet.roll_call().is_none() {
-            schedule.follow(&fleet, is_sweep);
-            for (id, job) in schedule.take_due(&operations, &fleet) {
-                let job = tokio::spawn(job.run());
-                jobs.push(async move { (id, job.await.ok().flatten()) });
-            }
-        } else {
-            schedule = Schedule { busy: schedule.busy, ..Schedule::default() };
+        self.schedule.follow(&pass.fleet, is_sweep);
+        for (id, job) in self.schedule.take_due(&self.operations, pass) {
+            self.jobs.push(pass.spawn(job.run()).map(move |it| (id, it.flatten())).boxed());
         }
-        let next = schedule.next().map_or(sweep, |due| due.min(sweep));
-        tokio::time::sleep(PACE.max(began.elapsed() * IDLE_RATIO)).await;
+        Ok(())
+    }
+
+    /// Jobs end here, before the next pass reads the fleet, so that its plans include their commands.
+    async fn woken(&mut self) {
+        let next = self.schedule.next().map_or(self.sweep, |due| due.min(self.sweep));
         tokio::select! {
             biased;
-            () = stopped(operations.stop.clone()) => return,
-            Some((id, result)) = jobs.next() => schedule.finish(id, result),
-            changed = fleets.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep_until(next) => {}
+            Some((id, result)) = self.jobs.next() => self.schedule.finish(id, result),
+            () = tokio::time::sleep_until(next), if self.schedule.seen.is_some() => {}
+            else => std::future::pending().await,
         }
-        while let Some(Some((id, result))) = futures_util::FutureExt::now_or_never(jobs.next()) {
-            schedule.finish(id, result);
+        while let Some(Some((id, result))) = self.jobs.next().now_or_never() {
+            self.schedule.finish(id, result);
         }
+    }
+
+    /// Jobs run to their end, because they remove the volumes of tasks that they could not create.
+    fn step_down(&mut self, _: Self) {
+        self.schedule.forget();
     }
 }
 
 impl Schedule {
+    fn forget(&mut self) {
+        *self = Schedule { busy: std::mem::take(&mut self.busy), ..Schedule::default() };
+    }
+
     fn follow(&mut self, fleet: &Arc<Fleet>, is_sweep: bool) {
         let changed = match self.seen.replace(Arc::clone(fleet)).filter(|_| !is_sweep) {
             Some(seen) => fleet.services_changed(&seen),
@@ -116,11 +137,8 @@ impl Schedule {
     }
 
     /// Plans the services that are due, and returns a job for each plan that has work.
-    fn take_due(
-        &mut self,
-        operations: &Arc<Operations>,
-        fleet: &Arc<Fleet>,
-    ) -> Vec<(ServiceId, Job)> {
+    fn take_due(&mut self, operations: &Arc<Operations>, pass: &Pass) -> Vec<(ServiceId, Job)> {
+        let fleet = &pass.fleet;
         let (now, time, mut jobs) = (Instant::now(), clock::now(), Vec::new());
         let due = self.due.iter().filter(|(id, due)| **due <= now && !self.busy.contains(id));
         let mut due: Vec<(Instant, ServiceId)> = due.map(|(id, due)| (*due, *id)).collect();
@@ -129,7 +147,10 @@ impl Schedule {
             if self.busy.len() >= JOBS_MAX {
                 break;
             }
-            let mut plan = plan(fleet, id, time);
+            let Some(mut plan) = pass.isolate(|| plan(fleet, id, time)) else {
+                self.due.insert(id, now + PAUSE_AFTER_PANIC);
+                continue;
+            };
             let backoff = self.backoffs.get(&id).filter(|it| it.version == plan.version);
             if backoff.is_some() {
                 // A round may hold a single task. A task that cannot start must not always be it.

@@ -464,11 +464,3 @@ fn registry_refused(host: &str, kind: RegistryErrorKind, reason: String) -> Stre
     };
     StreamError::Registry { trouble: kind, reason }
 }
-
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl Streams {
-    pub async fn carry_out(&self, host: &Host, request: StreamRequest) -> Result<(), StreamError> {
-        self.execute(host, request).await
-    }
-}

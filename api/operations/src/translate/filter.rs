@@ -103,14 +103,6 @@ impl Filters {
     }
 }
 
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl Filters {
-    pub fn truth(&self, name: &str) -> Result<Option<bool>, Invalid> {
-        self.boolean(name)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

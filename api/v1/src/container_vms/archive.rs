@@ -83,7 +83,7 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let (selected, path) = (Selected::own(&call).await?, call.path("path"));
     let (context, target) = (&selected.context, selected.target());
     selected.write.names(path);
-    let permit = crate::events::stream_permit(&call)?;
+    let permit = crate::sse::stream_permit(&call)?;
     archive::stat(context, target, path).await.map_err(|error| call.problem(error))?;
     let chunks = archive::read(context, target, path.to_owned())
         .await
@@ -104,7 +104,7 @@ async fn put(mut call: Call) -> Result<HttpResponse, Problem> {
     let length =
         call.request.headers().get(CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
     archive::check_size(length.unwrap_or(0)).map_err(|error| call.problem(error))?;
-    let _permit = crate::events::stream_permit(&call)?;
+    let _permit = crate::sse::stream_permit(&call)?;
     let body = payload.timeout(IDLE).map(|chunk| {
         let chunk =
             chunk.map_err(|_| format!("the client sent nothing for {} seconds", IDLE.as_secs()));

@@ -1,12 +1,13 @@
 //! Changes to an existing container VM: limits, name, networks, pause and signals.
 
-use super::selected::Selected;
-use super::{ONE, container, respond, settings};
+use super::selected::{Selected, respond};
+use super::{ONE, container, settings};
+use crate::api::newest;
 use crate::call::Call;
 use crate::errors::{OPERATION_PROBLEMS, Problem, ProblemKind};
 use crate::operation::{Body, HttpMethod, Operation, handler, schema_of};
 use crate::parameter::{CHANGE, Parameter};
-use crate::request::{WriteRequest, newest};
+use crate::request::WriteRequest;
 use crate::{lookup, show};
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;

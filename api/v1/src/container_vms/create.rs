@@ -1,12 +1,14 @@
 //! Creates a container VM, or answers where it would be placed.
 
 use super::lifecycle::{WaitOutcome, await_placement, run_new};
-use super::{respond, settings};
+use super::selected::respond;
+use super::settings;
+use crate::api::{Api, in_background};
 use crate::call::Call;
 use crate::errors::{Problem, ProblemKind};
-use crate::page::revision;
 use crate::request::{WriteRequest, reading, with_location};
-use crate::{Api, images, in_background, lookup, resolve, show};
+use crate::revision::revision;
+use crate::{images, lookup, resolve, show};
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
 use berth_api_operations::containers::create::{self, ContainerRequest};

@@ -68,7 +68,7 @@ async fn exec(call: Call) -> Result<HttpResponse, Problem> {
     }
     let settings = ExecCreate { attach_stdin: Some(true), ..settings(body.process)? };
     let selected = Selected::own(&call).await?;
-    let (context, _permit) = (&selected.context, crate::events::stream_permit(&call)?);
+    let (context, _permit) = (&selected.context, crate::sse::stream_permit(&call)?);
     let (exec, spec) = Exec::create(context, selected.target(), settings)
         .await
         .map_err(|error| call.problem(error))?;

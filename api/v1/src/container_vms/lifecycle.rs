@@ -2,16 +2,16 @@
 //! request is rolled back.
 
 use super::selected::Selected;
-use crate::Api;
-use crate::errors::{Problem, ProblemKind};
-use crate::request::{WriteRequest, newest};
+use crate::api::{Api, newest};
+use crate::errors::{Problem, ProblemKind, refused};
+use crate::request::WriteRequest;
 use actix_web::http::StatusCode;
 use berth_api_operations::containers::run::{prepare_start, start_outcome};
 use berth_api_operations::outcome::{self, CreateOutcome, StartOutcome};
 use berth_api_operations::relocation::StartTurn;
 use berth_api_operations::{Context, View, volumes};
 use berth_model::command::CommandBody;
-use berth_model::{ContainerId, EndpointId, Explanation, Filter};
+use berth_model::{ContainerId, EndpointId};
 use berth_scheduler::Fleet;
 use std::time::Duration;
 
@@ -36,17 +36,6 @@ impl WaitOutcome {
             WaitOutcome::NotYet => StatusCode::ACCEPTED,
         }
     }
-}
-
-/// Converts a placement refusal into an error: `QuotaExceeded` if the quota rejected every
-/// candidate, else `NoRoom`.
-pub fn refused(fleet: &Fleet, explanation: &Explanation) -> Problem {
-    let mut problem = Problem::no_room(fleet, explanation);
-    let by_quota = explanation.refused.get(&Filter::Quota).copied().unwrap_or(0);
-    if by_quota > 0 && by_quota == explanation.considered {
-        problem.kind = ProblemKind::QuotaExceeded;
-    }
-    problem
 }
 
 /// Returns the error to report for a refused create or start, given the result of rolling that
@@ -112,7 +101,7 @@ pub async fn run_new(
 ) -> Result<WaitOutcome, Problem> {
     use ProblemKind::{Contradiction, InUse, NoRoom, NotFound, QuotaExceeded, StartFailed};
     let view = View { fleet: newest(api), endpoint: owner, shows_builder: false };
-    view.fleet.container(id).ok_or_else(|| crate::clusters::gone("container VM"))?;
+    view.fleet.container(id).ok_or_else(|| crate::errors::gone("container VM"))?;
     let selected =
         Selected { write: write.clone(), context: context.clone(), view, id, condition: None };
     match run(api, &selected, CommandBody::StartContainer { id }, wait).await {

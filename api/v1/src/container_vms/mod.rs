@@ -14,25 +14,27 @@ mod selected;
 pub mod settings;
 pub mod terminal;
 
+use super::api::newest;
 use super::call::Call;
 use super::errors::OPERATION_PROBLEMS;
 use super::errors::{Problem, ProblemKind};
 use super::operation::{
     Body, Content, HttpMethod, Link, Operation, ResponseSpec, handler, schema_of,
 };
-use super::page::{Page, revision};
+use super::page::Page;
 use super::parameter::{
     BY_NAME, CHANGE, DRY_RUN, FORCE, LIST, Parameter, ParameterType, READ, WAIT, WRITE, fields,
     named,
 };
-use super::request::{WriteRequest, newest, read_response, reading, write_response};
+use super::request::{WriteRequest, read_response, reading};
+use super::revision::revision;
 use berth_api_operations::containers::run;
 use berth_api_operations::volumes;
 use berth_model::view::ContainerVmOptions;
 use berth_scheduler::Fleet;
-use selected::Selected;
+use selected::{Selected, respond};
 
-use super::{Api, lookup, show};
+use super::{lookup, show};
 use crate::host_selector;
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
@@ -41,8 +43,7 @@ use berth_api_operations::translate::container::signal;
 use berth_model::command::CommandBody;
 use berth_model::container::StopOrder;
 use berth_model::view::{ContainerVmView, ListView, StopRequest, TrialView};
-use berth_model::{Access, ContainerId, ContainerVm, EndpointId};
-pub use lifecycle::refused;
+use berth_model::{Access, ContainerVm, EndpointId};
 use lifecycle::{await_removal, await_stop};
 
 pub const PATTERN: &str = "^([A-Za-z0-9][A-Za-z0-9_.-]*/)?[A-Za-z0-9][A-Za-z0-9_.-]*$";
@@ -340,13 +341,6 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
         || fleet.downtime_of_host(vm).is_some();
     let etag = revision(fleet, if is_in_transition { fleet.index() } else { vm.meta.modified });
     Ok(read_response(&call, &reading, &etag.0, &show::container_vm_in_full(fleet, vm)))
-}
-
-fn respond(api: &Api, id: ContainerId, status: StatusCode) -> Result<HttpResponse, Problem> {
-    let fleet = newest(api);
-    let vm = fleet.container(id).ok_or_else(|| super::clusters::gone("container VM"))?;
-    let etag = revision(&fleet, vm.meta.modified);
-    Ok(write_response(status, &etag.0, &show::container_vm_in_full(&fleet, vm)))
 }
 
 async fn start(call: Call) -> Result<HttpResponse, Problem> {

@@ -14,7 +14,7 @@ use actix_web::HttpResponse;
 use berth_api_operations::access::{Caller, RequiredAccess};
 use berth_api_operations::translate::cluster_reason::cluster_reason;
 use berth_model::availability::{AffectedVm, RecoveryState};
-use berth_model::mobility::{Manner, Migration, MigrationOutcome};
+use berth_model::mobility::{Migration, MigrationMode, MigrationOutcome};
 use berth_model::view::PlacementReasonsView;
 use berth_model::{Access, ContainerVm, Host, Strategy, Strength, VmState};
 use berth_scheduler::Fleet;
@@ -77,7 +77,8 @@ fn arrival(fleet: &Fleet, vm: &ContainerVm, host: &Host) -> String {
     // The migration explains the placement only if the VM has not been restarted since. A migration
     // that is not live itself starts a new run, so allow for one more epoch.
     let is_current = |one: &&Migration| {
-        one.to == host.id && one.epoch.0 + u64::from(one.manner != Manner::Live) >= vm.epoch.0
+        one.to == host.id
+            && one.epoch.0 + u64::from(one.manner != MigrationMode::Live) >= vm.epoch.0
     };
     if let Some(one) = migration.filter(is_current) {
         let from = show::host_name(fleet, one.from);

@@ -1,9 +1,13 @@
 //! The container VM in a request's path, prepared for an operation.
 
+use crate::api::{Api, newest};
 use crate::call::Call;
 use crate::errors::{Problem, ProblemKind};
-use crate::request::{WriteRequest, condition, reading};
-use crate::{Api, lookup};
+use crate::request::{WriteRequest, condition, reading, write_response};
+use crate::revision::revision;
+use crate::{lookup, show};
+use actix_web::HttpResponse;
+use actix_web::http::StatusCode;
 use berth_api_operations::{Context, Target, View};
 use berth_model::command::{CommandBody, Condition};
 use berth_model::event::Subject;
@@ -53,4 +57,11 @@ impl Selected {
     pub fn target(&self) -> Target<'_> {
         Target { view: &self.view, vm: self.vm(), name: &self.vm().name }
     }
+}
+
+pub fn respond(api: &Api, id: ContainerId, status: StatusCode) -> Result<HttpResponse, Problem> {
+    let fleet = newest(api);
+    let vm = fleet.container(id).ok_or_else(|| crate::errors::gone("container VM"))?;
+    let etag = revision(&fleet, vm.meta.modified);
+    Ok(write_response(status, &etag.0, &show::container_vm_in_full(&fleet, vm)))
 }

@@ -103,7 +103,7 @@ async fn open(mut call: Call) -> Result<HttpResponse, Problem> {
         let detail = "a terminal needs a WebSocket of version 13 over HTTP/1.1; without one, use POST …/exec";
         return Err(Problem::new(ProblemKind::NotSupported, detail));
     };
-    let (permit, heartbeat) = (crate::events::stream_permit(&call)?, call.api.limits.heartbeat);
+    let (permit, heartbeat) = (crate::sse::stream_permit(&call)?, call.api.limits.heartbeat);
     let (ours, theirs) = tokio::io::duplex(BUFFER);
     actix_rt::spawn(async move {
         let _permit = permit;
@@ -188,7 +188,7 @@ async fn session(
     let request: TerminalRequest = match first
         .map_err(|_| Problem::bad("the first message did not arrive in time"))??
     {
-        Some(Message::Text(text)) => parse(&crate::call::checked(&REQUEST, text.into())?)?,
+        Some(Message::Text(text)) => parse(&crate::route::checked(&REQUEST, text.into())?)?,
         Some(_) => {
             return Err(Problem::bad("the first message must be text, with the command as JSON"));
         }

@@ -8,11 +8,12 @@ mod generators;
 use super::call::Call;
 use super::errors::{PROBLEM_JSON, Problem, ProblemKind};
 use super::operation::{
-    Body, Content, EVENT_STREAM, HttpMethod, Link, OCTET_STREAM, Operation, ResponseSpec, SchemaOf,
-    handler, schema_of,
+    Body, Content, EVENT_STREAM, HttpMethod, Link, OCTET_STREAM, Operation, ResponseSpec, handler,
+    schema_of,
 };
 use super::parameter::{ParameterLocation, ParameterType};
-use super::table::Route;
+use super::route::Route;
+use super::schema::SchemaOf;
 use actix_web::HttpResponse;
 use berth_api_operations::access::RequiredAccess;
 use berth_model::Access;
@@ -49,7 +50,7 @@ fn any_object(_: &mut SchemaGenerator) -> Schema {
 }
 
 async fn get(call: Call) -> Result<HttpResponse, Problem> {
-    let text = call.api.table.document_text.clone();
+    let text = call.api.document.clone();
     Ok(HttpResponse::Ok().content_type("application/json").body(text))
 }
 

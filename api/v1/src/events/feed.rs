@@ -1,8 +1,7 @@
 //! The fleet's events after an index: filtered, converted to views, and grouped by revision.
 
-use super::id_of;
 use crate::errors::{Problem, ProblemKind};
-use crate::page::revision;
+use crate::revision::revision;
 use crate::show;
 use berth_model::revision::OpaqueRevision;
 use berth_model::view::{EventView, RevisionView};
@@ -170,6 +169,21 @@ fn name(fleet: &Fleet, subject: &Subject) -> Option<String> {
         Subject::Rule(id) => fleet.rule(*id).map(|rule| rule.name.clone()),
         Subject::Volume(id) => fleet.volume(*id).map(|volume| volume.name.clone()),
         Subject::Image(_) | Subject::Reservation(_) => None,
+    }
+}
+
+/// Formats an object's id as the object's `/v1` resource does.
+pub fn id_of(subject: &Subject) -> String {
+    match subject {
+        Subject::Cluster(id) => id.to_string(),
+        Subject::Host(id) => id.to_string(),
+        Subject::Datastore(id) => id.to_string(),
+        Subject::Endpoint(id) => id.to_string(),
+        Subject::Image(id) => format!("sha256:{id}"),
+        Subject::ContainerVm(id) => id.to_string(),
+        Subject::Reservation(id) => id.to_string(),
+        Subject::Rule(id) => id.to_string(),
+        Subject::Volume(id) => id.to_string(),
     }
 }
 

@@ -15,14 +15,12 @@
 mod feed;
 mod stream;
 
-pub use stream::{Streams, stream_permit};
-
 use super::call::Call;
 use super::errors::{Problem, ProblemKind};
 use super::operation::{Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
-use super::page::revision;
 use super::parameter::{CONSISTENCY, Parameter, ParameterType, named};
 use super::request::{parse_revision, reading, with_freshness};
+use super::revision::revision;
 use super::{lookup, show};
 use actix_web::HttpResponse;
 use actix_web::http::header::ACCEPT;
@@ -30,7 +28,7 @@ use berth_api_operations::access::RequiredAccess;
 use berth_model::view::EventPageView;
 use berth_model::{Access, Subject};
 use berth_scheduler::Fleet;
-use feed::EventFeedFilter;
+use feed::{EventFeedFilter, id_of};
 
 const REVISION: ParameterType =
     ParameterType::Text { least: 44, most: 44, pattern: "^[0-9a-f]{44}$" };
@@ -162,19 +160,4 @@ fn subject_of(id: &str) -> Result<Subject, Problem> {
     ];
     let subject = subjects.into_iter().flatten().find(|subject| id_of(subject) == id);
     subject.ok_or_else(|| Problem::not_found(format!("object: `{id}` is not the id of an object")))
-}
-
-/// Formats an object's id as the object's `/v1` resource does.
-fn id_of(subject: &Subject) -> String {
-    match subject {
-        Subject::Cluster(id) => id.to_string(),
-        Subject::Host(id) => id.to_string(),
-        Subject::Datastore(id) => id.to_string(),
-        Subject::Endpoint(id) => id.to_string(),
-        Subject::Image(id) => format!("sha256:{id}"),
-        Subject::ContainerVm(id) => id.to_string(),
-        Subject::Reservation(id) => id.to_string(),
-        Subject::Rule(id) => id.to_string(),
-        Subject::Volume(id) => id.to_string(),
-    }
 }

@@ -6,15 +6,15 @@
 
 use super::feed::{self, EventFeedFilter};
 use crate::call::Call;
-use crate::errors::{Problem, ProblemKind};
-use crate::page::revision;
+use crate::errors::Problem;
+use crate::revision::revision;
+use crate::sse::stream_permit;
 use actix_web::HttpResponse;
 use actix_web::http::header::CACHE_CONTROL;
-use berth_api_operations::access::{Caller, Slot};
+use berth_api_operations::access::Caller;
 use bytes::Bytes;
-use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
@@ -30,31 +30,6 @@ const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(5);
 const CHANNEL_CAPACITY: usize = 4;
 /// Number of revisions read from the feed per batch.
 const REVISION_BATCH: usize = 64;
-
-/// Limits the number of concurrent event streams of one process.
-#[derive(Clone, Debug)]
-pub struct Streams(Arc<Semaphore>);
-
-impl Streams {
-    pub fn new(limit: usize) -> Self {
-        Self(Arc::new(Semaphore::new(limit)))
-    }
-
-    fn try_acquire(&self) -> Result<OwnedSemaphorePermit, Problem> {
-        let full =
-            || Problem::new(ProblemKind::TooMany, "too many streams are open; try again later");
-        self.0.clone().try_acquire_owned().map_err(|_| full())
-    }
-}
-
-/// Counts one more long-lived response against the limits, until the result is dropped.
-pub fn stream_permit(call: &Call) -> Result<impl Sized + use<>, Problem> {
-    // One tenant may use at most an eighth of this process's limit.
-    let share = call.api.limits.streams.div_ceil(8);
-    let limits = &call.api.shared.limits;
-    let slot = call.caller.endpoint.map(|own| limits.take(own, Slot::EventStream, 1, share));
-    Ok((slot.transpose()?, call.api.streams.try_acquire()?))
-}
 
 /// Opens a stream of the events after index `after`.
 pub fn open(call: &Call, after: u64, filter: EventFeedFilter) -> Result<HttpResponse, Problem> {

@@ -4,12 +4,12 @@
 //! waits for them nor stores the rest. A further request computes new proposals.
 
 use super::started_numbers;
+use crate::api::newest;
 use crate::call::Call;
-use crate::clusters::gone;
-use crate::errors::{Problem, ProblemKind};
+use crate::errors::{Problem, ProblemKind, gone};
 use crate::operation::{Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
 use crate::parameter::{Parameter, WRITE};
-use crate::request::{WriteRequest, newest, reading};
+use crate::request::{WriteRequest, reading};
 use crate::{lookup, show};
 use actix_web::HttpResponse;
 use berth_api_operations::access::RequiredAccess;

@@ -3,13 +3,15 @@
 //! A request starts the moves that the limits allow now. It neither waits for them nor stores the rest.
 
 use super::started_numbers;
+use crate::api::newest;
 use crate::call::Call;
-use crate::clusters::{ONE, gone};
-use crate::errors::{Problem, ProblemKind};
+use crate::clusters::ONE;
+use crate::errors::{Problem, ProblemKind, gone};
 use crate::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
-use crate::page::revision;
 use crate::parameter::{Parameter, WRITE};
-use crate::request::{WriteRequest, newest, reading, write_response};
+use crate::policies::set_cell_balancing;
+use crate::request::{WriteRequest, reading, write_response};
+use crate::revision::revision;
 use crate::{lookup, show};
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
@@ -17,9 +19,7 @@ use berth_api_operations::access::RequiredAccess;
 use berth_model::view::{
     CellBalancingView, CellPlanView, PlannedMoveKind, PlannedMoveView, bounds,
 };
-use berth_model::{
-    Access, ClusterId, CommandBody, EndpointId, Extension, Record, Setting, SettingKind,
-};
+use berth_model::{Access, CommandBody, EndpointId};
 use berth_scheduler::Fleet;
 use berth_scheduler_core::mobility::{PlannedMove, Route};
 
@@ -168,18 +168,14 @@ async fn put_settings(call: Call) -> Result<HttpResponse, Problem> {
     let settings: CellBalancingView = call.body()?;
     let cluster = lookup::cluster(&reading(&call).await?.fleet, call.path("cluster"))?.id;
     write
-        .submit(&call.api, EndpointId::SYSTEM, "set cell balancing", set(cluster, settings))
+        .submit(
+            &call.api,
+            EndpointId::SYSTEM,
+            "set cell balancing",
+            set_cell_balancing(cluster, settings),
+        )
         .await?;
     let fleet = newest(&call.api);
     let view = show::cluster(&fleet, fleet.cluster(cluster).ok_or_else(|| gone("cluster"))?);
     Ok(write_response(StatusCode::OK, &revision(&fleet, fleet.index()).0, &view))
-}
-
-pub fn set(cluster: ClusterId, settings: CellBalancingView) -> CommandBody {
-    let (set, remove) = if settings == CellBalancingView::default() {
-        (Extension::EMPTY, vec![SettingKind::CellBalancing])
-    } else {
-        (Setting::CellBalancing(settings.into()).into(), Vec::new())
-    };
-    CommandBody::ChangeSettings { record: Record::Cluster(cluster), set, remove }
 }

@@ -1,12 +1,11 @@
 //! The drain of a whole cluster. The handlers do not wait for it to finish.
 
+use crate::api::{in_background, newest};
 use crate::call::Call;
-use crate::clusters::gone;
-use crate::errors::{Problem, ProblemKind};
-use crate::in_background;
+use crate::errors::{Problem, ProblemKind, gone};
 use crate::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
 use crate::parameter::{Parameter, WRITE};
-use crate::request::{WriteRequest, newest, reading};
+use crate::request::{WriteRequest, reading};
 use crate::{lookup, show};
 use actix_web::HttpResponse;
 use berth_api_operations::access::RequiredAccess;

@@ -2,12 +2,12 @@
 //!
 //! The handlers neither wait for a drain nor end it. A drain ends when the host leaves maintenance.
 
+use crate::api::newest;
 use crate::call::Call;
-use crate::clusters::gone;
-use crate::errors::{Problem, ProblemKind};
+use crate::errors::{Problem, ProblemKind, gone};
 use crate::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
 use crate::parameter::{CONSISTENCY, Parameter, WRITE};
-use crate::request::{WriteRequest, newest, reading, with_freshness};
+use crate::request::{WriteRequest, reading, with_freshness};
 use crate::{host_selector, lookup, show};
 use actix_web::HttpResponse;
 use berth_api_operations::access::RequiredAccess;

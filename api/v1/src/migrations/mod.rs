@@ -11,13 +11,15 @@ pub mod drain;
 pub mod rolling;
 pub mod stranded;
 
+use super::api::newest;
 use super::call::Call;
 use super::container_vms::container;
 use super::errors::{Problem, ProblemKind};
 use super::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
-use super::page::{Page, revision};
+use super::page::Page;
 use super::parameter::{BY_AGE, LIST, Parameter, ParameterType, READ, WAIT, WRITE, fields, named};
-use super::request::{WriteRequest, newest, read_response, reading};
+use super::request::{WriteRequest, read_response, reading};
+use super::revision::revision;
 use super::{lookup, show};
 use crate::host_selector;
 use actix_web::HttpResponse;

@@ -1,11 +1,12 @@
 //! The rolling maintenance of a cluster. The cell drains the hosts, and tools do the work on them.
 
+use crate::api::newest;
 use crate::call::Call;
 use crate::errors::{Problem, ProblemKind};
 use crate::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
-use crate::page::revision;
 use crate::parameter::{Parameter, READ, WRITE};
-use crate::request::{WriteRequest, newest, read_response, reading};
+use crate::request::{WriteRequest, read_response, reading};
+use crate::revision::revision;
 use crate::{host_selector, lookup, show};
 use actix_web::HttpResponse;
 use berth_api_operations::access::RequiredAccess;

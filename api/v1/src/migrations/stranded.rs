@@ -1,11 +1,12 @@
 //! The stored objects that become unreachable when a drained host or cluster is powered off.
 
+use crate::api::in_background;
 use crate::call::Call;
 use crate::errors::{Problem, ProblemKind};
 use crate::operation::{Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
 use crate::parameter::Parameter;
 use crate::request::reading;
-use crate::{host_selector, in_background, lookup};
+use crate::{host_selector, lookup};
 use actix_web::HttpResponse;
 use berth_api_operations::access::RequiredAccess;
 use berth_model::view::{StrandedItemView, StrandedView, bounds};

@@ -7,14 +7,15 @@
 pub mod gauges;
 mod targets;
 
+use super::api::{Api, in_background, newest};
 use super::call::Call;
 use super::errors::{Problem, ProblemKind};
 use super::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
-use super::request::newest;
-use super::{Api, in_background, revocations};
+use super::revocations;
+use super::revocations::revocation;
 use actix_web::HttpResponse;
 use berth_api_operations::access::{self, Caller, Claim, RequiredAccess};
-use berth_model::auth::certificate::{Certificate, CertificateSubject, Revocation};
+use berth_model::auth::certificate::{Certificate, CertificateSubject};
 use berth_model::view::WithWarning;
 use berth_model::view::{
     CertificateView, MonitorCertificateRequest, MonitorRevocationRequest, MonitorRevocationView,
@@ -108,15 +109,6 @@ pub fn authorize(operation: &str) -> Result<(), Problem> {
     }
     let detail = "a monitor may read only /metrics and /v1/prometheus/targets; use a token";
     Err(Problem::new(ProblemKind::Forbidden, detail))
-}
-
-/// Returns the view of a monitor's revocation, or `None` if `holder` is not a monitor.
-pub fn revocation(holder: &CertificateSubject, one: &Revocation) -> Option<MonitorRevocationView> {
-    (holder.role == Role::Monitor.as_str()).then(|| MonitorRevocationView {
-        id: holder.id.clone(),
-        issued_until_ms: one.at.0,
-        ends_at_ms: one.ends.0,
-    })
 }
 
 async fn list_targets(call: Call) -> Result<HttpResponse, Problem> {

@@ -1,6 +1,7 @@
 //! Finds the problems that the overview lists as needing an operator's or tenant's attention.
 
 use super::progress;
+use super::progress::item;
 use crate::machines::{self, Schedulers};
 use crate::show;
 use berth_api_operations::{clock, controllers::volume_schedules};
@@ -81,20 +82,6 @@ fn limited<const N: usize>(kinds: [Vec<AttentionView>; N]) -> (Vec<AttentionView
     }
     listed.sort_by_key(|item| !item.critical);
     (listed, omitted)
-}
-
-pub(super) fn item(
-    critical: bool,
-    kind: &str,
-    name: &str,
-    summary: impl Into<String>,
-) -> AttentionView {
-    AttentionView {
-        critical,
-        kind: kind.to_owned(),
-        name: name.to_owned(),
-        summary: summary.into(),
-    }
 }
 
 fn cell(fleet: &Fleet, schedulers: &Schedulers) -> Vec<AttentionView> {

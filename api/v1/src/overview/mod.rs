@@ -7,6 +7,7 @@ mod progress;
 #[cfg(test)]
 mod tests;
 
+use super::api::in_background;
 use super::call::Call;
 use super::errors::{Problem, ProblemKind};
 use super::machines::Schedulers;
@@ -14,7 +15,7 @@ use super::operation::{Content, HttpMethod, Operation, ResponseSpec, handler, sc
 use super::page::{Page, natural_order};
 use super::parameter::{BY_NAME, CONSISTENCY, LIST, Parameter, ParameterType};
 use super::request::{read_response, reading, with_freshness};
-use super::{in_background, lookup, show};
+use super::{lookup, show};
 use actix_web::HttpResponse;
 use berth_api_operations::access::RequiredAccess;
 use berth_model::command::Principal;
@@ -116,7 +117,7 @@ async fn overview(call: Call) -> Result<HttpResponse, Problem> {
     let view = if let Some(tenant) = call.caller.endpoint {
         in_background(move || of_tenant(&fleet, tenant)).await?
     } else {
-        let (api, group) = (call.api.clone(), Schedulers::group(&call.api).await);
+        let (api, group) = (call.api.clone(), crate::replicas::status(&call.api).await);
         in_background(move || {
             of_cell(&fleet, &Schedulers { group, reports: api.scheduler.reports(&fleet) })
         })

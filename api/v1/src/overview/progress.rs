@@ -1,6 +1,5 @@
 //! Finds the services, drains, maintenance and reservations that do not reach their goal.
 
-use super::attention::item;
 use crate::show;
 use berth_api_operations::clock;
 use berth_model::view::{AttentionView, RollingState};
@@ -121,4 +120,13 @@ pub fn reservations(fleet: &Fleet, owner: EndpointId) -> Vec<AttentionView> {
     let held =
         closed.flat_map(|host| fleet.reservations_on(host.id)).filter(|it| !it.is_for_migration());
     held.filter(|it| [EndpointId::SYSTEM, it.meta.endpoint].contains(&owner)).map(report).collect()
+}
+
+pub fn item(critical: bool, kind: &str, name: &str, summary: impl Into<String>) -> AttentionView {
+    AttentionView {
+        critical,
+        kind: kind.to_owned(),
+        name: name.to_owned(),
+        summary: summary.into(),
+    }
 }

@@ -76,6 +76,13 @@ const ALERTS: &[(&str, Case)] = &[
         "PlannerDisagreement",
         (|it| it.report(SchedulerProblem::PlannerDisagreement), "validation rejects"),
     ),
+    (
+        "ControllerPanicked",
+        (
+            |it| it.report(SchedulerProblem::ControllerPanicked("services".into())),
+            "panic in its services controller",
+        ),
+    ),
     ("SchedulerDiskLow", (|it| it.report(SchedulerProblem::DiskLow), "2 refuses new work")),
 ];
 

@@ -1,14 +1,14 @@
 //! Risks, the protection of single workloads, and previews of planned operations.
 
-mod assessor;
+pub mod assessor;
 mod grouping;
 mod preview;
 mod texts;
 mod workload;
 
-pub use assessor::Assessor;
 pub use grouping::Risks;
 
+use super::api::in_background;
 use super::call::Call;
 use super::container_vms::container;
 use super::errors::{Problem, ProblemKind};
@@ -16,7 +16,7 @@ use super::machines::Schedulers;
 use super::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
 use super::parameter::{CONSISTENCY, WRITE};
 use super::request::{WriteRequest, reading, with_freshness};
-use super::{in_background, services, show};
+use super::{services, show};
 use actix_web::HttpResponse;
 use berth_api_operations::access::RequiredAccess;
 use berth_model::protection::ProtectionCommand;
@@ -131,7 +131,7 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
 async fn current(call: &Call, fleet: Arc<Fleet>) -> Result<RisksView, Problem> {
     let assessment = call.api.assessor.current(&fleet).await?;
     let (api, tenant) = (call.api.clone(), call.caller.endpoint);
-    let group = if tenant.is_none() { Schedulers::group(&api).await } else { None };
+    let group = if tenant.is_none() { crate::replicas::status(&api).await } else { None };
     in_background(move || {
         let mut risks = assessment.risks.clone();
         if tenant.is_none() {

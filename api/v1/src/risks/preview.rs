@@ -1,12 +1,13 @@
 //! The preview of a planned operation.
 
 use super::grouping::Risks;
+use crate::api::in_background;
 use crate::call::Call;
 use crate::errors::Problem;
 use crate::request::reading;
 use crate::volumes::drain::dry_run::{DryRun, unknown_files};
 use crate::what_if::move_view;
-use crate::{host_selector, in_background, lookup, show};
+use crate::{host_selector, lookup, show};
 use actix_web::HttpResponse;
 use berth_model::CommandBody;
 use berth_model::view::{DiskMoveView, PreviewRequest, PreviewView, ShutdownRequest};

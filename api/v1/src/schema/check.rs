@@ -1,7 +1,7 @@
 //! Validates a body against a compiled schema.
 
 use super::node::Node;
-use super::walk::{JsonPathSegment, Seed, ValidationState};
+use super::walk::{JsonPathSegment, Seed, ValidationState, as_integer};
 use serde::de::DeserializeSeed as _;
 use serde_json::Value;
 
@@ -65,15 +65,6 @@ fn normalize_integers(value: &mut Value) {
         Value::Object(map) => map.values_mut().for_each(normalize_integers),
         Value::Null | Value::Bool(_) | Value::String(_) => {}
     }
-}
-
-/// 2^53. Above this value, `f64` cannot represent every integer.
-const EXACT_MAX: f64 = 9_007_199_254_740_992.0;
-
-#[expect(clippy::cast_possible_truncation, reason = "the number is an integer within bounds")]
-pub(super) fn as_integer(number: f64) -> Option<i64> {
-    let is_integer = number.fract() == 0.0 && number.abs() <= EXACT_MAX;
-    is_integer.then_some(number as i64)
 }
 
 fn format_path(segments: &[JsonPathSegment]) -> String {

@@ -13,8 +13,10 @@ mod distinct;
 mod node;
 mod walk;
 
+use schemars::{Schema, SchemaGenerator};
+
 pub use check::{Numbers, ValidationError, check, plain};
 pub use node::{Node, compile};
 
-/// Maximum nesting depth of a request body.
-pub const DEPTH_MAX: u32 = 32;
+/// Registers a type's schema with the generator and returns a reference to the schema.
+pub type SchemaOf = fn(&mut SchemaGenerator) -> Schema;

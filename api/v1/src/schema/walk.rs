@@ -1,7 +1,5 @@
 //! Validates a body during deserialization, walking the JSON and its schema in step.
 
-use super::DEPTH_MAX;
-use super::check::as_integer;
 use super::distinct::Distinct;
 use super::node::{Node, Others, Property, Types, Variants};
 use serde::de::{
@@ -371,3 +369,15 @@ fn hint(name: &str) -> &'static str {
         _ => "",
     }
 }
+
+/// Maximum nesting depth of a request body.
+pub const DEPTH_MAX: u32 = 32;
+
+#[expect(clippy::cast_possible_truncation, reason = "the number is an integer within bounds")]
+pub fn as_integer(number: f64) -> Option<i64> {
+    let is_integer = number.fract() == 0.0 && number.abs() <= EXACT_MAX;
+    is_integer.then_some(number as i64)
+}
+
+/// 2^53. Above this value, `f64` cannot represent every integer.
+pub const EXACT_MAX: f64 = 9_007_199_254_740_992.0;

@@ -3,19 +3,19 @@
 
 pub mod settings;
 
+use super::api::newest;
 use super::call::Call;
-use super::clusters::gone;
 use super::container_vms::PATTERN;
-use super::errors::{OPERATION_PROBLEMS, Problem, ProblemKind};
+use super::errors::{OPERATION_PROBLEMS, Problem, ProblemKind, gone};
 use super::operation::{
     Body, Content, HttpMethod, Operation, REMOVED, ResponseSpec, handler, schema_of,
 };
-use super::page::{Page, revision};
+use super::page::Page;
 use super::parameter::{BY_NAME, CHANGE, LIST, Parameter, READ, WRITE, fields, named};
 use super::request::{
-    WriteRequest, newest, newest_tagged_revision, read_response, reading, with_location,
-    write_response,
+    WriteRequest, newest_tagged_revision, read_response, reading, with_location, write_response,
 };
+use super::revision::revision;
 use super::{images, lookup, show};
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;

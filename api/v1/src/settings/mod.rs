@@ -16,13 +16,13 @@ pub mod objects;
 pub mod plan;
 mod services;
 
+use super::api::in_background;
 use super::call::Call;
 use super::errors::{Problem, ProblemKind};
-use super::in_background;
 use super::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
-use super::page::revision;
 use super::parameter::{Parameter, ParameterType, READ};
 use super::request::{WriteRequest, read_response, reading};
+use super::revision::revision;
 use actix_web::HttpResponse;
 use berth_api_operations::access::RequiredAccess;
 use berth_model::Access;

@@ -2,9 +2,8 @@
 
 use super::bodies::{ClusterBody, EndpointBody, HostBody};
 use super::plan::{Plan, within};
-use crate::clusters::{self, gone};
-use crate::errors::Problem;
-use crate::{availability, container_networks, endpoint_policy, endpoints, lookup, policies, show};
+use crate::errors::{Problem, gone};
+use crate::{availability, container_networks, endpoint_commands, lookup, policies, show};
 use berth_api_operations::translate::network::default_network;
 use berth_model::availability::AvailabilityPolicy;
 use berth_model::command::{CommandBody, NewNetwork, NewRule};
@@ -50,13 +49,13 @@ pub fn configure_cluster(
     }
     let balancing = plan.fleet.cell_balancing(cluster).into();
     if let Some(settings) = body.cell_balancing.filter(|settings| *settings != balancing) {
-        plan.push(crate::migrations::cell_plan::set(cluster, settings))?;
+        plan.push(crate::policies::set_cell_balancing(cluster, settings))?;
     }
     let current = plan.fleet.cluster(cluster).and_then(|it| it.failover_clusters.as_ref());
     if current.is_none() && body.failover_clusters.is_none() {
         return Ok(());
     }
-    let set = clusters::set_failover(&plan.fleet, cluster, body.failover_clusters.as_deref());
+    let set = policies::set_failover(&plan.fleet, cluster, body.failover_clusters.as_deref());
     set.and_then(|set| plan.push(set)).map_err(|problem| within("failover_clusters", problem))
 }
 
@@ -76,9 +75,9 @@ pub fn create_endpoint(
     name: &str,
     body: &EndpointBody,
 ) -> Result<EndpointId, Problem> {
-    endpoints::check_name(name)?;
+    endpoint_commands::check_name(name)?;
     let id = EndpointId::from_bytes(plan.write.derive_short(&format!("endpoint id {name}")));
-    let defaults = endpoints::defaults(&body.settings);
+    let defaults = endpoint_commands::defaults(&body.settings);
     plan.push(CommandBody::CreateEndpoint { id, name: name.to_owned(), defaults })?;
     Ok(id)
 }
@@ -105,19 +104,19 @@ pub fn configure_endpoint(
     body: &EndpointBody,
 ) -> Result<(), Problem> {
     let mut current = plan.fleet.endpoint(id).ok_or_else(|| gone("endpoint"))?.clone();
-    let defaults = endpoints::defaults(&body.settings);
-    let quota = endpoints::quota(&body.settings.quota);
+    let defaults = endpoint_commands::defaults(&body.settings);
+    let quota = endpoint_commands::quota(&body.settings.quota);
     let cold_boot = body.settings.cold_boot.filter(|cold| *cold != current.boots_cold());
     if defaults != current.defaults || quota != current.quota || cold_boot.is_some() {
-        plan.push(endpoints::settings_command(id, (defaults, quota, cold_boot)))?;
+        plan.push(endpoint_commands::settings_command(id, (defaults, quota, cold_boot)))?;
     }
     let docker = changed(&current, body.docker.clone());
     if docker != DockerSettings::default() {
-        plan.push(endpoints::docker_command(&current, docker))?;
+        plan.push(endpoint_commands::docker_command(&current, docker))?;
     }
     let disk_limits = current.extension.disk_limits().into();
     if let Some(limits) = body.disk_limits.filter(|limits| *limits != disk_limits) {
-        plan.push(endpoints::disk_limits_command(id, limits))?;
+        plan.push(endpoint_commands::disk_limits_command(id, limits))?;
     }
     let image_store = body.image_store.as_ref().map(|name| lookup::datastore(&plan.fleet, name));
     let image_store = image_store.transpose().map_err(|problem| within("image_store", problem))?;
@@ -129,7 +128,7 @@ pub fn configure_endpoint(
     }
     current.image_store = image_store;
     let patch = body.policy.clone().unwrap_or_default();
-    let set = endpoint_policy::patched(&plan.fleet, &current, &patch);
+    let set = endpoint_commands::policy_command(&plan.fleet, &current, &patch);
     set.and_then(|set| plan.push(set)).map_err(|problem| within("policy", problem))
 }
 

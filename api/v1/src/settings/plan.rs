@@ -1,9 +1,9 @@
 //! A list of commands that is checked on a copy of the fleet before any command is submitted.
 
-use crate::Api;
+use crate::api::{Api, newest};
 use crate::call::Call;
 use crate::errors::{Problem, ProblemKind};
-use crate::request::{WriteRequest, newest};
+use crate::request::WriteRequest;
 use berth_api_operations::outcome::rejection_message;
 use berth_model::command::{Command, CommandBody, Condition, Principal};
 use berth_model::{Change, EndpointId, Rejection};

@@ -1,9 +1,11 @@
 //! Views of container VMs.
 
+use super::explanation::explanation;
 use super::incident::last_loss;
+use super::migration;
+use super::names::{datastore_name, host_name, meta};
 use super::reservation::{demand, numa_nodes};
 use super::spec;
-use super::{datastore_name, explanation, host_name, meta, migration};
 use berth_api_operations::translate::network::nic::show_mac;
 use berth_api_operations::translate::network::ports::external_address;
 use berth_model::availability::HaPolicy;

@@ -1,6 +1,6 @@
 //! Views of incidents, and the incident details in the views of hosts, clusters and container VMs.
 
-use super::{cell_name, cluster_name, datastore_name, host_name, meta};
+use super::names::{cell_name, cluster_name, datastore_name, host_name, meta};
 use berth_model::availability::witness::{HostConnectivity, LeaseStatus};
 use berth_model::availability::{AffectedVm, Evidence, Incident, Milestone, Proof, RecoveryState};
 use berth_model::view::{

@@ -1,9 +1,9 @@
 //! Views of migrations, host drains and balancing proposals.
 
-use super::super::page::revision;
-use super::{cell_name, cluster_name, endpoint_name, host_name};
+use super::names::{cell_name, cluster_name, endpoint_name, host_name};
+use crate::revision::revision;
 use berth_api_operations::outcome::rejection_message;
-use berth_model::mobility::{Manner, Migration, MigrationOutcome, Move};
+use berth_model::mobility::{Migration, MigrationMode, MigrationOutcome, Move};
 use berth_model::view::{
     AdviceView, HostDrainView, ImbalanceView, LeavingState, LeavingView, MigrationView,
     ProposalView, ProposedMoveView,
@@ -19,7 +19,7 @@ pub fn migration(fleet: &Fleet, migration: &Migration) -> MigrationView {
         (None, Some(why)) => ("cancelling", Some(why.as_str())),
         (None, None) => ("going", None),
     };
-    let is_live = migration.manner == Manner::Live;
+    let is_live = migration.manner == MigrationMode::Live;
     let cost = match migration.outcome() {
         Some(MigrationOutcome::Moved(cost)) if is_live || !migration.copies.is_empty() => {
             Some(cost)

@@ -1,6 +1,6 @@
 //! Views of clusters, cluster policies, endpoints and images.
 
-use super::{cluster_name, datastore_name, host_name, meta, resources};
+use super::names::{cluster_name, datastore_name, host_name, meta, resources};
 use berth_model::view::{
     AdmissionView, ClusterPolicyView, ClusterView, EndpointPolicyView, EndpointView, ImageView,
     MetaView, PolicyView, QuotaView, UsageView,
@@ -53,7 +53,7 @@ fn policy(fleet: &Fleet, cluster: &Cluster) -> PolicyView {
             AdmissionView::Percentage { cpu_permille: cpu.0, memory_permille: memory.0 }
         }
         Admission::FailoverHosts { hosts } => AdmissionView::FailoverHosts {
-            hosts: super::sorted(hosts.iter().map(|id| host_name(fleet, *id))),
+            hosts: super::names::sorted(hosts.iter().map(|id| host_name(fleet, *id))),
         },
         Admission::Slots { cpu, memory, failures } => {
             AdmissionView::Slots { cpu_millis: cpu.0, memory_bytes: memory.0, failures: *failures }

@@ -1,6 +1,7 @@
 //! Views of demands, placements and reservations.
 
-use super::{cluster_name, datastore_name, explanation, host_name, meta, resources};
+use super::explanation::explanation;
+use super::names::{cluster_name, datastore_name, host_name, meta, resources};
 use berth_model::view::{
     DecisionView, DemandView, DiskPlaceView, DiskRequest, PlaceView, ReservationView, VictimView,
 };

@@ -1,6 +1,6 @@
 //! Views of rules and their violations.
 
-use super::{cluster_name, datastore_name, host_name, meta};
+use super::names::{cluster_name, datastore_name, host_name, meta};
 use berth_model::placement::rule::{DatastoreSelector, HostSelector, Term};
 use berth_model::view::{BreachView, RuleKindView, RuleStatusView, RuleView, TermView};
 use berth_model::{
@@ -137,7 +137,7 @@ fn kind(fleet: &Fleet, kind: &RuleKind) -> RuleKindView {
             not: *not,
         },
         RuleKind::Datastores { within, not } => RuleKindView::Datastores {
-            names: super::sorted(within.ids.iter().map(|id| datastore_name(fleet, *id))),
+            names: super::names::sorted(within.ids.iter().map(|id| datastore_name(fleet, *id))),
             class: within.class.clone(),
             labels: terms(&within.labels),
             not: *not,

@@ -1,7 +1,8 @@
 //! Views of services, their tasks, secrets and configs.
 
 use super::container_vm::{published_port, state};
-use super::{host_name, meta, service_spec};
+use super::names::{host_name, meta};
+use super::service_spec;
 use berth_model::ContainerVm;
 use berth_model::secret::{Content, Secret};
 use berth_model::service::{Service, Task, TaskPhase};

@@ -70,7 +70,7 @@ fn base(fleet: &Fleet, vm: &ContainerVm) -> ContainerVmRequest {
     ContainerVmRequest {
         image: spec.image_reference.clone(),
         name: Some(vm.name.clone()),
-        endpoint: Some(super::endpoint_name(fleet, vm.endpoint())),
+        endpoint: Some(super::names::endpoint_name(fleet, vm.endpoint())),
         // A list of one empty string clears the image's entrypoint.
         entrypoint: Some(if spec.entrypoint.is_empty() {
             vec![String::new()]

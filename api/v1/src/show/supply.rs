@@ -1,7 +1,7 @@
 //! Views of hosts, datastores and networks.
 
 use super::incident::evidence;
-use super::{cell_name, cluster_name, host_name, meta, resources};
+use super::names::{cell_name, cluster_name, host_name, meta, resources};
 use berth_model::availability::{FENCES_LABEL, Finding};
 use berth_model::view::{DatastoreView, DomainView, HostView, NetworkView, NumaNodeView};
 use berth_model::{Datastore, Host, HostState, Timestamp};

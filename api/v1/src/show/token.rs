@@ -1,6 +1,6 @@
 //! Views of tokens, without their secrets.
 
-use super::meta;
+use super::names::meta;
 use berth_model::auth::token::Joiner;
 use berth_model::view::{GrantView, TokenView};
 use berth_model::{Grant, Token};

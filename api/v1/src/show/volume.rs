@@ -1,6 +1,7 @@
 //! Views of volumes and volume stores.
 
-use super::{datastore_name, meta, terms};
+use super::names::{datastore_name, meta};
+use super::rule::terms;
 use crate::nfs;
 use berth_api_operations::translate::time;
 use berth_model::view::{

@@ -4,11 +4,12 @@
 //! An adopted volume keeps its id, its labels and the epoch of its last writer, so a start in
 //! another cell that still knows the volume is detected. Adoption changes no file.
 
+use crate::api::{Api, newest};
 use crate::call::Call;
 use crate::errors::{Problem, ProblemKind};
-use crate::page::revision;
-use crate::request::{WriteRequest, newest, reading, write_response};
-use crate::{Api, lookup, show};
+use crate::request::{WriteRequest, reading, write_response};
+use crate::revision::revision;
+use crate::{lookup, show};
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
 use berth_api_operations::streams::StreamError;

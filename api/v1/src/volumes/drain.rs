@@ -10,12 +10,13 @@ mod images;
 
 use super::adoption::find;
 use super::jobs::movable;
+use crate::api::{Api, newest};
 use crate::call::Call;
 use crate::errors::{Problem, ProblemKind};
 use crate::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
 use crate::parameter::{Parameter, WRITE};
-use crate::request::{WriteRequest, newest, reading};
-use crate::{Api, lookup, show};
+use crate::request::{WriteRequest, reading};
+use crate::{lookup, show};
 use actix_web::HttpResponse;
 use berth_api_operations::access::RequiredAccess;
 use berth_model::command::CommandBody;
@@ -27,6 +28,7 @@ use berth_model::{
     VolumeId, VolumePlace, VolumeState, VolumeWork,
 };
 use berth_scheduler::Fleet;
+use deltas::with_most_free_space;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The datastore path parameter. The datastore in its OpenAPI example is safe to drain, because no
@@ -203,31 +205,6 @@ fn destination(
         (None, None) => return Err("it is on NFS".to_owned()),
     };
     movable(fleet, volume, to).map(|()| to.id)
-}
-
-/// Picks a destination for a disk on the drained datastore `from`: the datastore with the most
-/// free space that has the same storage class as `from`, has `needed` bytes free, and is reachable
-/// from all hosts that reach `from`.
-fn with_most_free_space<'a>(
-    fleet: &'a Fleet,
-    from: &Datastore,
-    needed: Bytes,
-) -> Result<&'a Datastore, String> {
-    let fits = |other: &&Datastore| {
-        other.id != from.id
-            && other.class == from.class
-            && from.hosts.is_subset(&other.hosts)
-            && fleet.takes_disks(other)
-            && fleet.free_on_datastore(other) >= needed
-    };
-    let others = fleet.datastores().filter(fits);
-    others.max_by_key(|other| (fleet.free_on_datastore(other), other.id)).ok_or_else(|| {
-        format!(
-            "no other datastore of class {} has enough free capacity and is reachable from the \
-             same hosts; choose one with --to",
-            from.class
-        )
-    })
 }
 
 /// Returns a message if the volume's snapshots prevent its move to another datastore: below feature level 12,

@@ -5,13 +5,13 @@
 
 use super::adoption::{ask, is_connected};
 use super::{NAME, ONE};
+use crate::api::newest;
 use crate::call::Call;
-use crate::clusters::gone;
-use crate::errors::{Problem, ProblemKind};
+use crate::errors::{Problem, ProblemKind, gone};
 use crate::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
-use crate::page::revision;
 use crate::parameter::{Parameter, WRITE, named};
-use crate::request::{WriteRequest, newest, reading, write_response};
+use crate::request::{WriteRequest, reading, write_response};
+use crate::revision::revision;
 use crate::{lookup, show};
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;

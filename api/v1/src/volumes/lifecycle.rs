@@ -1,14 +1,14 @@
 //! Creates an endpoint's volumes, and removes them with their data.
 
 use super::ONE;
+use crate::api::newest;
 use crate::call::Call;
-use crate::clusters::gone;
 use crate::endpoints::NAME as ENDPOINT;
-use crate::errors::{OPERATION_PROBLEMS, Problem};
+use crate::errors::{OPERATION_PROBLEMS, Problem, gone};
 use crate::operation::{Body, HttpMethod, Operation, REMOVED, ResponseSpec, handler, schema_of};
-use crate::page::revision;
 use crate::parameter::{Parameter, WRITE};
-use crate::request::{WriteRequest, newest, reading, with_location, write_response};
+use crate::request::{WriteRequest, reading, with_location, write_response};
+use crate::revision::revision;
 use crate::{lookup, show};
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;

@@ -6,15 +6,16 @@ pub mod drain;
 pub mod jobs;
 pub mod lifecycle;
 
+use super::api::newest;
 use super::call::Call;
-use super::clusters::gone;
-use super::errors::{Problem, ProblemKind};
+use super::errors::{Problem, ProblemKind, gone};
 use super::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
-use super::page::{Page, revision};
+use super::page::Page;
 use super::parameter::{
     BY_NAME, CHANGE, LIST, Parameter, ParameterType, READ, WRITE, fields, named,
 };
-use super::request::{WriteRequest, condition, newest, read_response, reading, write_response};
+use super::request::{WriteRequest, condition, read_response, reading, write_response};
+use super::revision::revision;
 use super::{lookup, show};
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;

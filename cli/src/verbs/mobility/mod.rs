@@ -21,7 +21,7 @@ use anyhow::{Context, Result, bail};
 use berth_cli_base::{progress, units};
 use berth_client::view::{MigrationOptions, MigrationView, PreviewRequest};
 use berth_client::{Client, WriteOptions};
-use berth_model::mobility::Manner;
+use berth_model::mobility::MigrationMode;
 
 /// Seconds between progress messages for a running migration.
 const PROGRESS_SECONDS: u8 = 5;
@@ -135,7 +135,7 @@ pub async fn migrate(arguments: Arguments) -> Result<()> {
         .migrations;
     let mut running = Vec::new();
     if !no_wait {
-        for one in migrations.iter().filter(|one| one.manner == Manner::Cold) {
+        for one in migrations.iter().filter(|one| one.manner == MigrationMode::Cold) {
             // The error of an earlier start says nothing about this migration.
             if !client.container_vm(&one.container).await.is_ok_and(|vm| arrivals::has_failed(&vm))
             {

@@ -299,23 +299,6 @@ fn has_users(map: &str) -> bool {
     })
 }
 
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl Jail {
-    pub fn apart(&self, user_network: UserNetwork, uplink: NetworkBackend) -> Option<UnshareFlags> {
-        self.namespaces_to_unshare(user_network, uplink)
-    }
-
-    pub fn entrance(
-        &self,
-        user_network: UserNetwork,
-        uplink: NetworkBackend,
-        rest: ProcessConfinement,
-    ) -> ProcessConfinement {
-        self.confinement(user_network, uplink, rest)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

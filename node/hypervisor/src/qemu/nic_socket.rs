@@ -147,18 +147,6 @@ fn remove(socket: &Path) {
     }
 }
 
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl NicSockets {
-    pub fn wire(
-        &self,
-        uplink: NetworkBackend,
-        run_directory: &Path,
-    ) -> Result<(VmNetdev, Vec<OwnedFd>), LaunchError> {
-        self.netdev(uplink, run_directory)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

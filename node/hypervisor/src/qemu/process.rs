@@ -378,18 +378,6 @@ fn decimal(mut number: u32, buffer: &mut [u8; 10]) -> &[u8] {
     }
 }
 
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl QemuProcess {
-    pub fn matter(&self) -> io::Result<()> {
-        self.restore_oom_score()
-    }
-
-    pub fn give_way(&self) {
-        self.raise_oom_score()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -442,37 +442,6 @@ impl<R: AsyncRead + Unpin> QmpLines<R> {
     }
 }
 
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl Monitor {
-    pub async fn migration_is(&self, wanted: &str, limit: Duration) -> Result<(), MonitorError> {
-        self.wait_for_migration_status(wanted, limit).await
-    }
-
-    pub async fn moved(&self, limit: Duration) -> Result<(), MonitorError> {
-        self.wait_for_migration(limit).await
-    }
-
-    pub async fn give(&self, node: &str, file: impl Into<OwnedFd>) -> Result<String, MonitorError> {
-        self.pass_file(node, file).await
-    }
-}
-
-#[doc(hidden)]
-impl QmpCommand {
-    pub fn meant_for(self, node: &str) -> QmpCommand {
-        self.for_block_node(node)
-    }
-
-    pub fn lend(name: &str, socket: impl Into<OwnedFd>) -> QmpCommand {
-        Self::getfd(name, socket)
-    }
-
-    pub fn give(number: u32, file: impl Into<OwnedFd>) -> QmpCommand {
-        Self::add_fd(number, file)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -218,18 +218,6 @@ impl RegistryError {
     }
 }
 
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl RegistryError {
-    pub fn told(&self, repository: &Repository, name: &str) -> (RegistryErrorKind, String) {
-        self.for_client(repository, name)
-    }
-
-    pub fn passes(&self) -> bool {
-        self.is_transient()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -147,14 +147,6 @@ fn is_within(address: IpAddr, (network, bits): (IpAddr, u32)) -> bool {
     }
 }
 
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl RegistryOptions {
-    pub fn wrong(&self) -> Option<(&'static str, &str, &'static str)> {
-        self.first_invalid()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

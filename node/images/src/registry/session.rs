@@ -355,14 +355,6 @@ pub(super) async fn read(mut response: Response, limit: usize) -> Result<Vec<u8>
     Ok(body)
 }
 
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl RegistrySession {
-    pub async fn enter(&self) -> Result<(), RegistryError> {
-        self.check_access().await
-    }
-}
-
 #[cfg(test)]
 mod parsers {
     use super::*;

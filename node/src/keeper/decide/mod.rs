@@ -363,13 +363,5 @@ impl RunId {
     }
 }
 
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl Keeper {
-    pub fn hear(&mut self, standing: HostConnectivity, lease_ms: Option<Millis>, now: Millis) {
-        self.record_heartbeat(standing, lease_ms, now)
-    }
-}
-
 #[cfg(test)]
 mod tests;

@@ -35,7 +35,7 @@ impl GuestLinkTask {
                 self.exec_sinks.deliver(exec, FromExec::StartFailed(failure));
             }
             GuestLinkRequest::Send(HostToGuest::Exec { exec, say: ToExec::Errand(operation) })
-                if operation.is_offline_copy() && self.is_older_than(FLUSH_SINCE) =>
+                if operation.is_cp_while_stopped() && self.is_older_than(FLUSH_SINCE) =>
             {
                 let failure = StartFailure { code: 128, text: OLDER_THAN_COPIES.to_owned() };
                 self.exec_sinks.deliver(exec, FromExec::StartFailed(failure));

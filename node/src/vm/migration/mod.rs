@@ -268,11 +268,3 @@ impl MigrationParticipant {
         MigrationInput::Acted
     }
 }
-
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl MigrationRole {
-    pub fn whereabouts(&self, decision: MigrationDecision) -> RunOwner {
-        self.owner_after(decision)
-    }
-}

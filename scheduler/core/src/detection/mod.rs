@@ -323,25 +323,3 @@ fn switch_off(
         host_name: incident.host_name.clone(),
     })
 }
-
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl Detector {
-    pub fn take_uninformed(&mut self) -> BTreeSet<HostId> {
-        self.take_changed_witnesses()
-    }
-
-    pub fn sighted(&mut self, witness: HostId, observations: &[LeaseObservation], now: u64) {
-        self.record_observations(witness, observations, now)
-    }
-
-    pub fn look(
-        &mut self,
-        fleet: &Fleet,
-        now: u64,
-        quiet: &[HostId],
-        is_present: impl Fn(HostId) -> bool,
-    ) -> Vec<DetectorAction> {
-        self.poll(fleet, now, quiet, is_present)
-    }
-}

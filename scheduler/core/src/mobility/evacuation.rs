@@ -8,7 +8,9 @@ use super::history::MigrationHistory;
 use super::move_group::fullness;
 
 use crate::fleet::{Fleet, datastores_of_vm, immovable};
-use berth_model::mobility::{Cause, DiskMove, Manner, MigrationBlocker, MigrationReason, Move};
+use berth_model::mobility::{
+    Cause, DiskMove, MigrationBlocker, MigrationMode, MigrationReason, Move,
+};
 use berth_model::{
     Bytes, ClusterId, CommandBody, ContainerId, ContainerVm, Datastore, DatastoreId, EndpointId,
     FeatureLevel, Host, HostState, Image, ImageId, JobState, Rejection, Timestamp, VmState, Volume,
@@ -145,7 +147,7 @@ pub(super) fn move_at_rest<'a>(
     });
     let mut first = None;
     for host in hosts.into_iter().take(TRIES_MAX) {
-        let moves = vec![Move { container: vm.id, to: host.id, manner: Manner::Cold }];
+        let moves = vec![Move { container: vm.id, to: host.id, manner: MigrationMode::Cold }];
         let reason = MigrationReason::new(Cause::Operator, "");
         match fleet.clone().project_migrations(&moves, disks, reason) {
             Ok(()) => return Ok(moves),

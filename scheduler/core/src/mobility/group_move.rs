@@ -10,7 +10,7 @@ use super::move_group::{MoveInitiator, MoveTarget, migration_mode};
 use crate::fleet::rules::RuleMatch;
 use crate::fleet::{Fleet, MigrationCandidate};
 use berth_model::cluster::ClusterDrain;
-use berth_model::mobility::{Manner, Move};
+use berth_model::mobility::{MigrationMode, Move};
 use berth_model::{ContainerId, Host};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -109,7 +109,7 @@ fn assign_host(
         let mode = if fleet.check_migration_compatible(one.from, host).is_ok() {
             mode
         } else {
-            Manner::Cold
+            MigrationMode::Cold
         };
         let is_admitted = fleet.project_capacity(one, (host.id, mode), others);
         is_admitted.then_some(Move { container: one.vm.id, to: host.id, manner: mode })

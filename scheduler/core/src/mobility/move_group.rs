@@ -11,7 +11,7 @@ use crate::fleet::rules::{MatchedRules, cost, host_breaks};
 use crate::fleet::{ClusterLoad, DiskTransfer, Fleet, MigrationCandidate, immovable};
 use crate::placement::{Guides, PlacementQuery, scan};
 use berth_model::availability::{HaPolicy, Mobility};
-use berth_model::mobility::{DiskMove, Manner, MigrationBlocker, Move};
+use berth_model::mobility::{DiskMove, MigrationBlocker, MigrationMode, Move};
 use berth_model::{
     ClusterId, ContainerId, ContainerVm, Explanation, Host, HostId, PlacementRefusal, Rejection,
     Resources, RuleId, RuleKind,
@@ -52,7 +52,7 @@ pub(super) struct MoveGroup {
 struct MoveGroupMember {
     candidate: MigrationCandidate,
     /// The least disruptive migration mode that the VM allows, regardless of the target.
-    mode: Result<Manner, MigrationBlocker>,
+    mode: Result<MigrationMode, MigrationBlocker>,
     fails_back: bool,
 }
 
@@ -128,7 +128,7 @@ impl MoveTarget {
     /// Targets with equal keys are interchangeable, so the planner does not wait for a busy target
     /// if an equal one is free.
     pub fn class(&self) -> (usize, usize, bool, usize, u64, usize) {
-        let cold = self.moves.iter().filter(|one| one.manner == Manner::Cold).count();
+        let cold = self.moves.iter().filter(|one| one.manner == MigrationMode::Cold).count();
         (
             self.violated.len(),
             cold,
@@ -283,7 +283,8 @@ impl MoveGroup {
     /// Whether a target violates no rule, and takes every VM live that allows it.
     fn is_ideal(&self, target: &MoveTarget) -> bool {
         let (violated, cold, is_reserved, _, penalty, _) = target.class();
-        let always_cold = self.members.iter().filter(|it| it.mode == Ok(Manner::Cold)).count();
+        let always_cold =
+            self.members.iter().filter(|it| it.mode == Ok(MigrationMode::Cold)).count();
         violated == 0 && !is_reserved && penalty == 0 && cold <= always_cold
     }
 
@@ -362,24 +363,28 @@ impl MoveGroup {
                 };
                 if host.cluster != candidate.cluster
                     && transfer.is_none()
-                    && (mode == Manner::Cold || compatible.is_err())
+                    && (mode == MigrationMode::Cold || compatible.is_err())
                     && let Some(why) = fleet.unreached_disk(host, &candidate.vm)
                 {
                     // A cold migration would copy the disks, so the obstacle to a live one is the reason.
-                    let copies_cold =
-                        matches!(fleet.disk_transfer(host, candidate, Manner::Cold), Ok(Some(_)));
+                    let copies_cold = matches!(
+                        fleet.disk_transfer(host, candidate, MigrationMode::Cold),
+                        Ok(Some(_))
+                    );
                     let why = compatible.err().filter(|_| copies_cold).unwrap_or(why);
                     return Err(TargetRefusal::Blocked(position, why));
                 }
                 admitted.map_err(TargetRefusal::Refused)?;
                 let mode = match (mode, compatible) {
-                    (Manner::Cold, _) | (Manner::Live, Ok(())) => mode,
-                    (Manner::Live, Err(_)) if self.initiator == MoveInitiator::Drain => {
-                        Manner::Cold
+                    (MigrationMode::Cold, _) | (MigrationMode::Live, Ok(())) => mode,
+                    (MigrationMode::Live, Err(_)) if self.initiator == MoveInitiator::Drain => {
+                        MigrationMode::Cold
                     }
-                    (Manner::Live, Err(why)) => return Err(TargetRefusal::Blocked(position, why)),
+                    (MigrationMode::Live, Err(why)) => {
+                        return Err(TargetRefusal::Blocked(position, why));
+                    }
                 };
-                if mode == Manner::Cold {
+                if mode == MigrationMode::Cold {
                     stopping.push(&*candidate.vm);
                     let spared = fleet.check_minimums(stopping.iter().copied());
                     spared.map_err(|(_, why)| TargetRefusal::Blocked(position, why))?;
@@ -412,24 +417,26 @@ impl MoveGroup {
         &self,
         host: &Host,
         candidate: &MigrationCandidate,
-        (mode, is_compatible): (Manner, bool),
-    ) -> Result<(Manner, Option<DiskTransfer>), MigrationBlocker> {
+        (mode, is_compatible): (MigrationMode, bool),
+    ) -> Result<(MigrationMode, Option<DiskTransfer>), MigrationBlocker> {
         let copies = |mode| Ok((mode, self.without_members.disk_transfer(host, candidate, mode)?));
         let leaves_cluster =
             self.initiator == MoveInitiator::Drain && host.cluster != candidate.cluster;
         match mode {
-            Manner::Live if is_compatible && self.initiator != MoveInitiator::Automatic => {
-                let live: Result<_, MigrationBlocker> = copies(Manner::Live);
+            MigrationMode::Live if is_compatible && self.initiator != MoveInitiator::Automatic => {
+                let live: Result<_, MigrationBlocker> = copies(MigrationMode::Live);
                 let is_possible =
                     live.as_ref().map_or_else(|why| why.is_transient(), |(_, it)| it.is_some());
-                let cold = (leaves_cluster && !is_possible).then(|| copies(Manner::Cold));
+                let cold = (leaves_cluster && !is_possible).then(|| copies(MigrationMode::Cold));
                 cold.filter(|cold| !matches!(cold, Ok((_, None)))).unwrap_or(live)
             }
-            Manner::Live | Manner::Cold if leaves_cluster => copies(Manner::Cold),
-            Manner::Cold if matches!(self.initiator, MoveInitiator::Operator { .. }) => {
+            MigrationMode::Live | MigrationMode::Cold if leaves_cluster => {
+                copies(MigrationMode::Cold)
+            }
+            MigrationMode::Cold if matches!(self.initiator, MoveInitiator::Operator { .. }) => {
                 copies(mode)
             }
-            Manner::Live | Manner::Cold => Ok((mode, None)),
+            MigrationMode::Live | MigrationMode::Cold => Ok((mode, None)),
         }
     }
 
@@ -489,12 +496,12 @@ pub(super) fn migration_mode(
     fleet: &Fleet,
     vm: &ContainerVm,
     initiator: MoveInitiator,
-) -> Result<Manner, MigrationBlocker> {
+) -> Result<MigrationMode, MigrationBlocker> {
     fleet.may_leave(vm)?;
     let mode = match (initiator, HaPolicy::of(&vm.spec).mobility) {
         (MoveInitiator::Operator { cold: true }, _)
         | (MoveInitiator::Operator { .. }, Mobility::Cold) => {
-            return Ok(Manner::Cold);
+            return Ok(MigrationMode::Cold);
         }
         (
             MoveInitiator::Drain | MoveInitiator::Automatic | MoveInitiator::Copying,
@@ -505,8 +512,10 @@ pub(super) fn migration_mode(
         (
             MoveInitiator::Drain | MoveInitiator::Automatic | MoveInitiator::Copying,
             Mobility::Cold,
-        ) => Manner::Cold,
-        (MoveInitiator::Operator { .. }, Mobility::Never) | (_, Mobility::Live) => Manner::Live,
+        ) => MigrationMode::Cold,
+        (MoveInitiator::Operator { .. }, Mobility::Never) | (_, Mobility::Live) => {
+            MigrationMode::Live
+        }
     };
     // Only a cold migration requested by an operator may interrupt a pause or a volume job.
     fleet.check_live_migratable(vm).map(|()| mode)

@@ -5,7 +5,7 @@ use super::move_group::{MoveGroup, MoveInitiator, MoveTarget};
 use super::round::{MoveAttempt, Round};
 use crate::fleet::Fleet;
 use berth_model::availability::BalancingMode;
-use berth_model::mobility::{Cause, Manner, MigrationReason, Move};
+use berth_model::mobility::{Cause, MigrationMode, MigrationReason, Move};
 use berth_model::{ContainerId, Host, HostId, Scope};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,7 +47,7 @@ impl Round<'_> {
 /// A task with companions stays, because the penalty of a group does not count its members against each other.
 fn is_better(group: &MoveGroup, target: &MoveTarget) -> bool {
     let now = group.penalty();
-    matches!(target.moves[..], [Move { manner: Manner::Live, .. }])
+    matches!(target.moves[..], [Move { manner: MigrationMode::Live, .. }])
         && group.ids().count() == 1
         && target.penalty.spread < now.spread
         && target.penalty.is_within(now)

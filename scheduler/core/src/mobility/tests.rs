@@ -7,7 +7,7 @@ mod rolling;
 use super::*;
 use crate::fleet::testing::*;
 use berth_model::command::NewRule;
-use berth_model::mobility::{Cause, Manner, Migration, MigrationBlocker};
+use berth_model::mobility::{Cause, Migration, MigrationBlocker, MigrationMode};
 use berth_model::placement::rule::HostSelector;
 use berth_model::{CommandBody, Rejection, RuleKind, RuleSpec, Scope, Strength};
 
@@ -68,9 +68,9 @@ impl World {
         let Migration { container, from, to, epoch, manner: mode, .. } = *migration;
         let (n, from, to) = (container.as_bytes()[0], from.as_bytes()[0], to.as_bytes()[0]);
         match mode {
-            Manner::Live if self.broken == Some(to) => self.cell.stayed(n, from),
-            Manner::Live => self.cell.moved(n, to),
-            Manner::Cold => {
+            MigrationMode::Live if self.broken == Some(to) => self.cell.stayed(n, from),
+            MigrationMode::Live => self.cell.moved(n, to),
+            MigrationMode::Cold => {
                 self.cell.exited(n, from, epoch, 143);
                 self.cell.started(n, to, epoch.next())
             }
@@ -169,7 +169,10 @@ fn drain_migrates_cold_only_if_no_host_accepts_live_migration() {
     world.apply(drain(1));
     world.advance(3);
     let manners: Vec<_> = world.cell.fleet.ended_migrations().map(|one| one.manner).collect();
-    assert_eq!((manners, &world.hosts()[..2]), (vec![Manner::Live, Manner::Cold], &[2, 3][..]));
+    assert_eq!(
+        (manners, &world.hosts()[..2]),
+        (vec![MigrationMode::Live, MigrationMode::Cold], &[2, 3][..])
+    );
     world.apply(prefer("", 1));
     world.apply(maintenance(1, false));
     world.advance(60);
@@ -205,7 +208,7 @@ fn drained_vms_move_back_if_enabled_and_not_migrated_since() {
         world.apply(drain(1));
         world.advance(5);
         assert_eq!(world.hosts(), [2, 3, 2]);
-        world.apply(migrate(&[(3, 3)], Manner::Live));
+        world.apply(migrate(&[(3, 3)], MigrationMode::Live));
         world.advance(1);
         world.apply(maintenance(1, false));
         world.advance(5);
@@ -273,8 +276,11 @@ fn manual_migration_picks_best_host_and_moves_affine_vms_too() {
             .map(|moves| moves.iter().map(target_and_mode).collect::<Vec<_>>())
             .map_err(|no| no.to_string())
     };
-    assert_eq!(plan_moves(&world, 1, None, false), Ok(vec![(3, Manner::Live), (3, Manner::Cold)]));
-    assert_eq!(plan_moves(&world, 2, Some(2), true), Ok(vec![(2, Manner::Cold); 2]));
+    assert_eq!(
+        plan_moves(&world, 1, None, false),
+        Ok(vec![(3, MigrationMode::Live), (3, MigrationMode::Cold)])
+    );
+    assert_eq!(plan_moves(&world, 2, Some(2), true), Ok(vec![(2, MigrationMode::Cold); 2]));
     let already_there = "container vm-3 cannot be moved: it is already on host-2";
     assert_eq!(plan_moves(&world, 3, Some(2), false), Err(already_there.to_owned()));
     world.apply(maintenance(1, true));

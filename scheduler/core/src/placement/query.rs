@@ -189,11 +189,3 @@ impl<'a> PlacementQuery<'a> {
         }
     }
 }
-
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl<'a> PlacementQuery<'a> {
-    pub fn wish(&self, matched: &'a MatchedRules) -> AdmissionRequest<'a> {
-        self.admission_request(matched)
-    }
-}

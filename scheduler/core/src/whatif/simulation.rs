@@ -12,7 +12,7 @@ use berth_model::change::Answer;
 use berth_model::command::{Decision, Planned, Principal};
 use berth_model::disk_copy::DiskCopyReport;
 use berth_model::migration::MigrationCost;
-use berth_model::mobility::Manner;
+use berth_model::mobility::MigrationMode;
 use berth_model::volume::{JobReport, JobState, VolumeWork};
 use berth_model::{
     Change, Command, CommandBody, ContainerId, ContainerVm, EndpointId, Exit, Fact, Health, HostId,
@@ -309,7 +309,7 @@ impl<'a> Simulation<'a> {
     fn next_fact(&self, vm: &ContainerVm) -> Option<Fact> {
         let (container, epoch) = (vm.id, vm.epoch);
         if let Some(open) =
-            self.fleet.migration_of(container).filter(|it| it.manner == Manner::Live)
+            self.fleet.migration_of(container).filter(|it| it.manner == MigrationMode::Live)
         {
             let number = open.number;
             Some(match open.cancelled.clone() {

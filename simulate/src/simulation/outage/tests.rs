@@ -91,15 +91,15 @@ fn recorded_seeds_detect_each_injected_bug_by_its_invariant() {
 }
 
 #[test]
-fn one_seed_runs_group_outage_and_swarm_simulations() {
+fn one_seed_runs_group_outage_and_feature_mix_simulations() {
     let (options, buffer) = (Options { seed: 1, steps: 600 }, TraceBuffer::default());
     let all = super::super::run(options, Trace::to(buffer.clone())).unwrap();
     let outages = run(options, None, Trace::default()).report;
     let group = super::super::run_group(options, Trace::default()).unwrap();
-    let swarm = super::super::swarm::run(options, Trace::default()).report;
+    let feature_mix = super::super::feature_mix::run(options, Trace::default()).report;
     assert_eq!(
         (all.verdict, all.steps),
-        (SimulationVerdict::Pass, outages.steps + swarm.steps + group.steps)
+        (SimulationVerdict::Pass, outages.steps + feature_mix.steps + group.steps)
     );
     assert!(buffer.text().contains("calm: the faults end"));
 }

@@ -391,15 +391,3 @@ impl Endpoint {
             + self.decoder.buffered_bytes()
     }
 }
-
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl Endpoint {
-    pub fn send_whole(&mut self, payload: Vec<u8>) -> Result<(), Full> {
-        self.send_owned(payload)
-    }
-
-    pub fn in_step(&self) -> bool {
-        self.is_in_sync()
-    }
-}

@@ -14,7 +14,7 @@ use super::download::Chunks;
 use crate::translate::volume::VolumeRequest;
 use crate::volumes::create;
 use crate::{Context, OperationError, View};
-use berth_model::files::{FILES_VOLUME, OFFLINE_COPIES_LABEL, PushReport, StoreRequest};
+use berth_model::files::{CP_WHILE_STOPPED_LABEL, FILES_VOLUME, PushReport, StoreRequest};
 use berth_model::shared_volume::SHARED_OPTION;
 use berth_model::{CommandBody, FeatureLevel, HostState, Rejection, VolumeId};
 use berth_scheduler::Fleet;
@@ -99,11 +99,11 @@ fn stores(context: &Context, files: VolumeId) -> Result<Stores, OperationError> 
 }
 
 /// Whether the cell's feature level and all connected hosts support `docker cp` into the mounts of
-/// a stopped container, and absolute symlinks in bind sources; see [`OFFLINE_COPIES_LABEL`].
+/// a stopped container, and absolute symlinks in bind sources; see [`CP_WHILE_STOPPED_LABEL`].
 pub fn is_upgraded(fleet: &Fleet) -> bool {
     let mut connected = fleet.hosts().filter(|it| matches!(it.state, HostState::Connected { .. }));
-    fleet.feature_level() >= FeatureLevel::OFFLINE_COPIES
-        && connected.all(|host| host.facts.labels.contains_key(OFFLINE_COPIES_LABEL))
+    fleet.feature_level() >= FeatureLevel::CP_WHILE_STOPPED
+        && connected.all(|host| host.facts.labels.contains_key(CP_WHILE_STOPPED_LABEL))
 }
 
 /// Returns the volume of pushed files. A volume with that name that is not yet shared, as after a

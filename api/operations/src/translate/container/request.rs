@@ -471,14 +471,6 @@ fn extra_host(line: &str) -> Result<(String, String), Invalid> {
     }
 }
 
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl CreateRequest {
-    pub fn wanted(&self) -> Result<ContainerOptions, Invalid> {
-        self.options()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -127,9 +127,8 @@ fn cpu(sample: &Sample) -> Value {
     rendered
 }
 
-// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
-pub use self::empty_stats as nothing;
+pub use crate::compat::in_translate_container_stats::*;
 
 #[cfg(test)]
 mod tests {

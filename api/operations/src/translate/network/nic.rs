@@ -379,14 +379,6 @@ pub fn show_to_older(networks: &mut Value, container: ContainerId, has_names: bo
     }
 }
 
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl EndpointRequest {
-    pub fn wish(&self) -> Result<NicOptions, Invalid> {
-        self.validate()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -172,14 +172,6 @@ pub fn check_driver(driver: Option<&str>) -> Result<(), Invalid> {
     }
 }
 
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl VolumeRequest {
-    pub fn wish(self) -> Result<VolumeSettings, Invalid> {
-        self.validate()
-    }
-}
-
 #[cfg(test)]
 pub mod tests {
     use super::*;

@@ -356,14 +356,6 @@ pub fn clean(path: &str) -> String {
     format!("/{}", parts.join("/"))
 }
 
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl Mount {
-    pub fn wrong(&self, text: &str) -> Invalid {
-        self.config_error(text)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

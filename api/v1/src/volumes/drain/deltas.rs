@@ -1,15 +1,16 @@
 //! The part of a datastore drain that migrates container VMs: for their delta disks, and for the images that they read.
 
-use super::with_most_free_space;
+use crate::api::newest;
 use crate::call::Call;
 use crate::errors::{Problem, ProblemKind};
-use crate::request::{WriteRequest, newest};
+use crate::request::WriteRequest;
 use crate::show;
 
 use berth_model::mobility::{Cause, DiskMove, MigrationReason};
 use berth_model::view::DrainedDeltaView;
 use berth_model::{
-    Bytes, CommandBody, ContainerId, ContainerVm, DatastoreId, EndpointId, Rejection, VmState,
+    Bytes, CommandBody, ContainerId, ContainerVm, Datastore, DatastoreId, EndpointId, Rejection,
+    VmState,
 };
 use berth_scheduler::Fleet;
 use berth_scheduler_core::mobility;
@@ -125,4 +126,29 @@ pub fn state(fleet: &Fleet, vm: &ContainerVm) -> DrainedDeltaView {
 
 pub fn qualified_name(fleet: &Fleet, vm: &ContainerVm) -> String {
     format!("{}/{}", show::endpoint_name(fleet, vm.endpoint()), vm.name)
+}
+
+/// Picks a destination for a disk on the drained datastore `from`: the datastore with the most
+/// free space that has the same storage class as `from`, has `needed` bytes free, and is reachable
+/// from all hosts that reach `from`.
+pub fn with_most_free_space<'a>(
+    fleet: &'a Fleet,
+    from: &Datastore,
+    needed: Bytes,
+) -> Result<&'a Datastore, String> {
+    let fits = |other: &&Datastore| {
+        other.id != from.id
+            && other.class == from.class
+            && from.hosts.is_subset(&other.hosts)
+            && fleet.takes_disks(other)
+            && fleet.free_on_datastore(other) >= needed
+    };
+    let others = fleet.datastores().filter(fits);
+    others.max_by_key(|other| (fleet.free_on_datastore(other), other.id)).ok_or_else(|| {
+        format!(
+            "no other datastore of class {} has enough free capacity and is reachable from the \
+             same hosts; choose one with --to",
+            from.class
+        )
+    })
 }

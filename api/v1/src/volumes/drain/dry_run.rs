@@ -3,8 +3,9 @@
 //! Does not: copy images, or migrate the container VMs that only read an image there.
 
 use super::{deltas, destination, reservation_move, target, to_move};
+use crate::api::Api;
 use crate::errors::Problem;
-use crate::{Api, lookup};
+use crate::lookup;
 use berth_model::mobility::DiskMove;
 use berth_model::view::DrainRequest;
 use berth_model::{CommandBody, DatastoreId, VmState, VolumeWork};

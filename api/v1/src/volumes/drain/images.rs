@@ -1,9 +1,8 @@
 //! The part of a datastore drain that copies images, and finds the running container VMs that read them.
 
 use super::deltas::{destination, qualified_name};
-use crate::Api;
+use crate::api::{Api, newest};
 use crate::call::Call;
-use crate::request::newest;
 use crate::volumes::adoption::ask;
 use berth_api_operations::image_prefetch::ImagePrefetcher;
 use berth_api_operations::streams::StreamError;

@@ -424,22 +424,3 @@ fn failed(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> CgroupsE
     let path = path.to_owned();
     move |source| CgroupsError::Io { what, path, source }
 }
-
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl Cgroup {
-    pub fn doors(&self) -> Result<Vec<File>, CgroupsError> {
-        self.open_procs_files()
-    }
-}
-
-#[doc(hidden)]
-impl Cgroups {
-    pub fn weigh(&self, name: &str, shares: Shares) -> Option<MemoryClaim> {
-        self.set_shares(name, shares)
-    }
-
-    pub fn deals_memory(&self) -> bool {
-        self.enforces_memory_entitlements()
-    }
-}

@@ -19,8 +19,8 @@
 //! The resources created for a process are first recorded in its run directory, so any later node
 //! process can release them.
 
-mod cgroups;
-mod entitlement;
+pub(crate) mod cgroups;
+pub(crate) mod entitlement;
 mod hierarchy;
 mod numa_binding;
 
@@ -425,18 +425,6 @@ async fn off_thread<T: Send + 'static>(
             let source = io::Error::other(error);
             Err(LaunchError::Io { what: "confine", path: PathBuf::new(), source })
         }
-    }
-}
-
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl Confiner {
-    pub async fn weigh(&self, run_directory: &Path, name: &str, shares: Shares) {
-        self.set_shares(run_directory, name, shares).await
-    }
-
-    pub fn weighs(&self) -> bool {
-        self.supports_weights()
     }
 }
 

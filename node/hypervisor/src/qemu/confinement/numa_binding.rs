@@ -97,14 +97,6 @@ fn union<'a>(sets: impl IntoIterator<Item = &'a CpuSet>) -> CpuSet {
     all
 }
 
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl NumaBinding {
-    pub async fn hold(&self, monitor: &Monitor, vcpus: u64) -> Result<(), LaunchError> {
-        self.pin_vcpus(monitor, vcpus).await
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -160,11 +160,3 @@ impl BackupStore {
         Ok(())
     }
 }
-
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl BackupStore {
-    pub async fn check_room(&self, endpoint: EndpointId) -> Result<(), String> {
-        self.check_manual_limit(endpoint).await
-    }
-}

@@ -416,13 +416,5 @@ pub fn failover_hosts(admission: &Admission) -> Option<&BTreeSet<HostId>> {
     }
 }
 
-// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
-pub use self::failover_hosts as kept_hosts;
-
-#[doc(hidden)]
-impl Fleet {
-    pub fn is_kept(&self, host: &Host) -> bool {
-        self.is_reserved_for_failover(host)
-    }
-}
+pub use crate::compat::in_fleet_admit::*;

@@ -216,11 +216,3 @@ impl Fleet {
 fn invalid(value: String, rule: String) -> Rejection {
     Rejection::Invalid { what: "token".to_owned(), value, rule }
 }
-
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl Fleet {
-    pub fn token_shown(&self, credential: &Credential, now: Timestamp) -> Option<&Token> {
-        self.authenticate_token(credential, now)
-    }
-}

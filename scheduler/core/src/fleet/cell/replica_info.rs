@@ -103,18 +103,6 @@ impl Fleet {
     }
 }
 
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl Fleet {
-    pub fn speakers(&self) -> impl Iterator<Item = u64> {
-        self.published_replicas()
-    }
-
-    pub fn spoken_by(&self, replica: u64) -> Option<ReplicaInfo> {
-        self.replica_info(replica)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -419,13 +419,5 @@ impl Fleet {
     }
 }
 
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl Fleet {
-    pub fn begin_anew(&mut self, index: u64, incarnation: Incarnation) {
-        self.start_new_incarnation(index, incarnation)
-    }
-}
-
 #[cfg(test)]
 mod tests;

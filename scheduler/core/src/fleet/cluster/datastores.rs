@@ -402,11 +402,3 @@ fn needs_files_on(vm: &ContainerVm, datastore: DatastoreId) -> bool {
 fn awaits_deletion_on(volume: &Volume, datastore: DatastoreId) -> bool {
     volume.state == VolumeState::Removing && volume.datastore() == Some(datastore)
 }
-
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl Fleet {
-    pub fn datastore_troubles(&self) -> DatastoreProblems<'_> {
-        self.datastore_problems()
-    }
-}

@@ -346,21 +346,6 @@ fn newly_signalled(before: &VmState, after: &VmState) -> Option<u8> {
     }
 }
 
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl Fleet {
-    pub fn happenings(&self) -> impl Iterator<Item = &DockerEvent> {
-        self.all_docker_events()
-    }
-
-    pub fn happenings_after(
-        &self,
-        index: u64,
-    ) -> Result<impl Iterator<Item = &DockerEvent>, Compacted> {
-        self.all_docker_events_after(index)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -220,11 +220,3 @@ impl Fleet {
         of_vms.chain(of_reservations).collect()
     }
 }
-
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl Fleet {
-    pub fn stand(&self, host: HostId) -> Option<&Arc<HostPosition>> {
-        self.host_position(host)
-    }
-}

@@ -262,15 +262,3 @@ impl Levels {
         Some(position)
     }
 }
-
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl ScopeBuckets {
-    pub fn is_shut(&self, bucket: Bucket) -> bool {
-        self.is_closed(bucket)
-    }
-
-    pub fn shut(&self) -> impl Iterator<Item = Bucket> {
-        self.closed()
-    }
-}

@@ -3,7 +3,7 @@
 use super::*;
 use berth_model::availability::AvailabilityPolicy;
 use berth_model::migration::{MIGRATES_LABEL, MigrationCost};
-use berth_model::mobility::{Cause, Manner, MigrationReason, Move};
+use berth_model::mobility::{Cause, MigrationMode, MigrationReason, Move};
 
 pub fn migrating(mut facts: HostFacts) -> HostFacts {
     facts.labels.insert(MIGRATES_LABEL.to_owned(), "1".to_owned());
@@ -11,7 +11,7 @@ pub fn migrating(mut facts: HostFacts) -> HostFacts {
 }
 
 /// An operator's `Migrate` command. Each move is a container VM number and a target host number.
-pub fn migrate(moves: &[(u8, u8)], mode: Manner) -> CommandBody {
+pub fn migrate(moves: &[(u8, u8)], mode: MigrationMode) -> CommandBody {
     let moves =
         moves.iter().map(|(n, to)| Move { container: vm_id(*n), to: host_id(*to), manner: mode });
     CommandBody::Migrate {

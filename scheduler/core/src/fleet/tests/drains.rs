@@ -4,7 +4,7 @@
 use super::super::Fleet;
 use super::super::testing::*;
 use berth_model::availability::ShutdownPolicy;
-use berth_model::mobility::Manner;
+use berth_model::mobility::MigrationMode;
 use berth_model::{Change, CommandBody, Epoch, HostFacts};
 
 fn shut_down(reboot: bool, policy: Option<ShutdownPolicy>) -> CommandBody {
@@ -28,7 +28,7 @@ fn maintenance_and_drain(cell: &Cell) -> (bool, bool) {
 fn drain_cancels_incoming_migrations_and_ends_with_maintenance() {
     let mut cell = Cell::mobile(2);
     cell.run(1, 2);
-    cell.apply(migrate(&[(1, 1)], Manner::Live)).unwrap();
+    cell.apply(migrate(&[(1, 1)], MigrationMode::Live)).unwrap();
     cell.apply(maintenance(true)).unwrap();
     assert_eq!(maintenance_and_drain(&cell), (true, false));
     cell.apply(CommandBody::DrainHost { host: host_id(1) }).unwrap();

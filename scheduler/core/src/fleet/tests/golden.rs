@@ -411,7 +411,7 @@ fn level_2_command_encoding_is_stable() {
 fn migration_command_encoding_is_stable() {
     let (host, policy) = (host_id(1), Some(berth_model::availability::ShutdownPolicy::Migrate));
     let bodies = [
-        migrate(&[(5, 2)], berth_model::mobility::Manner::Cold),
+        migrate(&[(5, 2)], berth_model::mobility::MigrationMode::Cold),
         CommandBody::CancelMigration { container: vm_id(5) },
         CommandBody::DrainHost { host },
         CommandBody::ShutDownHost { host, reboot: true, policy },

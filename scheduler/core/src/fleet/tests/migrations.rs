@@ -7,7 +7,7 @@ use crate::assignment::{assignment_for, run_order};
 use crate::directory::directory_for;
 use berth_model::endpoint::EndpointDefaults;
 use berth_model::migration::MigrationCost;
-use berth_model::mobility::Manner::{Cold, Live};
+use berth_model::mobility::MigrationMode::{Cold, Live};
 use berth_model::mobility::{Cause, MigrationBlocker, MigrationOutcome};
 use berth_model::volume::DEFAULT_STORE;
 use berth_model::{

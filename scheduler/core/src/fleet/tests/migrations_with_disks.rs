@@ -6,7 +6,7 @@ use super::super::testing::*;
 use crate::assignment::assignment_for;
 use crate::mobility::{Mover, Usage, moves_for};
 use berth_model::migration::{MIRRORS_LABEL, Progress};
-use berth_model::mobility::Manner::{Cold, Live};
+use berth_model::mobility::MigrationMode::{Cold, Live};
 use berth_model::volume::{DEFAULT_STORE, Mount};
 use berth_model::{
     Bytes, Change, CommandBody, Fact, FeatureLevel, Incarnation, JobReport, JobState, Timestamp,

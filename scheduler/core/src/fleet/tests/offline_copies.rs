@@ -13,7 +13,7 @@ use berth_model::disk_copy::{
     COPIES_DISKS_LABEL, DiskCopyReport, failed_copy_epoch, migration_token,
 };
 use berth_model::migration::MIRRORS_LABEL;
-use berth_model::mobility::Manner::{Cold, Live};
+use berth_model::mobility::MigrationMode::{Cold, Live};
 use berth_model::mobility::{Cause, DiskMove, MigrationReason};
 use berth_model::volume::DEFAULT_STORE;
 use berth_model::{

@@ -37,7 +37,8 @@ impl Fleet {
     pub(in crate::fleet) fn inspect_volume(&mut self, at: ApplyContext, id: VolumeId) -> Answer {
         let volume = self.touchable_volume(at, id)?;
         let is_files = self.files_volume(volume.endpoint()).is_some_and(|files| files.id == id);
-        if !(is_files || volume.is_shared() && self.feature_level >= FeatureLevel::OFFLINE_COPIES) {
+        if !(is_files || volume.is_shared() && self.feature_level >= FeatureLevel::CP_WHILE_STOPPED)
+        {
             return Err(Rejection::NoSuchVolume(id));
         }
         check_not_being_overwritten(volume)?;

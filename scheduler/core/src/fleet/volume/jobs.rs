@@ -484,11 +484,3 @@ fn check_backup(store: &str, backup: &str) -> Result<(), Rejection> {
 fn in_use(volume: &Volume, by: String) -> Rejection {
     Rejection::InUse { what: format!("volume {}", volume.name), by }
 }
-
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl Fleet {
-    pub fn volumes_at_work(&self) -> impl Iterator<Item = &Volume> {
-        self.busy_volumes()
-    }
-}

@@ -145,7 +145,7 @@ fn balancing_keeps_pins_rules_failover_and_the_brake() {
     let moves = vec![berth_model::mobility::Move {
         container: vm_id(1),
         to: host_id(11),
-        manner: Manner::Live,
+        manner: MigrationMode::Live,
     }];
     let forced = CommandBody::Migrate { moves, reason: MigrationReason::new(Cause::Balance, "") };
     assert!(world.cell.apply_as_system(forced).unwrap_err().to_string().contains("pinned"));

@@ -244,11 +244,3 @@ struct MemberSlots {
     handle: Handle,
     slot: Slot,
 }
-
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl FailoverCapacity {
-    pub fn is_asked(admission: &Admission) -> bool {
-        Self::is_needed_for(admission)
-    }
-}

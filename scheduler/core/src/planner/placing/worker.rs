@@ -366,11 +366,3 @@ impl<R> PlacementWorker<R> {
         Some(job)
     }
 }
-
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl<R> PlacementWorker<R> {
-    pub fn hopes_for_change(&self) -> bool {
-        self.has_parked_attempts()
-    }
-}

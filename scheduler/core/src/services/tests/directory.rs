@@ -4,7 +4,7 @@ use super::*;
 use crate::assignment::assignment_for;
 use crate::directory::{SentDirectory, SentServices, directory_for, hosts_concerned, services_for};
 use berth_model::command::NewNetwork;
-use berth_model::mobility::{Cause, Manner, MigrationReason, Move};
+use berth_model::mobility::{Cause, MigrationMode, MigrationReason, Move};
 use berth_model::network::{DEFAULT_NETWORK, Directory};
 use berth_model::service::ServiceDirectory;
 use berth_model::service::ServiceNetwork;
@@ -162,7 +162,7 @@ fn task_on_the_default_network_is_local_to_its_host_until_it_migrates() {
     };
     assert_eq!(members(&driver.cell.fleet), [1, 1]);
     let task = driver.active().into_iter().find(|id| driver.host_of(*id) == host_id(1)).unwrap();
-    let moves = vec![Move { container: task, to: host_id(2), manner: Manner::Live }];
+    let moves = vec![Move { container: task, to: host_id(2), manner: MigrationMode::Live }];
     let reason = MigrationReason::new(Cause::Operator, "");
     driver.apply(CommandBody::Migrate { moves, reason }).unwrap();
     assert_eq!(members(&driver.cell.fleet), [1, 2]);

@@ -4,7 +4,7 @@ use super::*;
 use crate::mobility::{Leaving, drain_status};
 use crate::whatif::{self, WhatIfQuery, WhatIfResult};
 use berth_model::command::Decision;
-use berth_model::mobility::{Cause, Manner, MigrationBlocker, MigrationReason, Move};
+use berth_model::mobility::{Cause, MigrationBlocker, MigrationMode, MigrationReason, Move};
 use berth_model::{ContainerId, Demand, Victim};
 use std::sync::Arc;
 
@@ -66,7 +66,7 @@ fn cold_drain_during_an_update_keeps_the_minimum() {
 fn cold_moves_of_one_command_count_together() {
     let mut driver = Driver::new(2).deploy(web(2));
     driver.cell.host(3, Cell::mobile_facts(3));
-    let cold = |container| Move { container, to: host_id(3), manner: Manner::Cold };
+    let cold = |container| Move { container, to: host_id(3), manner: MigrationMode::Cold };
     let moves: Vec<Move> = driver.active().into_iter().map(cold).collect();
     let mut migrate = |moves: &[Move]| {
         let reason = MigrationReason::new(Cause::Operator, "");

@@ -118,15 +118,3 @@ impl Fleet {
         self.lost_by(host).into_iter().filter(is_in_use)
     }
 }
-
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl Fleet {
-    pub fn cuts(&self) -> impl Iterator<Item = &Incident> {
-        self.datastore_losses()
-    }
-
-    pub fn cut_of(&self, host: HostId) -> Option<&Incident> {
-        self.datastore_loss_of(host)
-    }
-}

@@ -376,7 +376,7 @@ fn host_unresponsive_before_upgrade_gets_incident_afterwards() {
 fn overlap_is_recorded_if_run_declared_lost_survived_on_migration_target() {
     let mut cell = Cell::mobile(5);
     let old = cell.run_under(1, 1, "");
-    cell.apply(migrate(&[(1, 2)], berth_model::mobility::Manner::Live)).unwrap();
+    cell.apply(migrate(&[(1, 2)], berth_model::mobility::MigrationMode::Live)).unwrap();
     cell.silence(2);
     cell.lose(1);
     restart(&mut cell, 1, 3);

@@ -17,7 +17,7 @@ use berth_model::command::Planned;
 use berth_model::event::{FleetEventKind, Subject};
 use berth_model::migration::{Copies, MigrationNumber};
 use berth_model::mobility::{
-    Cause, DiskMove, Manner, Migration, MigrationBlocker, MigrationReason, Move,
+    Cause, DiskMove, Migration, MigrationBlocker, MigrationMode, MigrationReason, Move,
 };
 use berth_model::{
     Bytes, ClusterId, ContainerId, ContainerVm, Demand, FeatureLevel, Filter, Host, HostId,
@@ -30,7 +30,7 @@ use std::sync::Arc;
 /// A validated migration, with the reservation and the disk copies that it needs on the target.
 pub(super) struct AdmittedMove {
     pub candidate: MigrationCandidate,
-    pub mode: Manner,
+    pub mode: MigrationMode,
     pub reservation: Reservation,
     pub copies: Copies,
 }
@@ -126,9 +126,9 @@ impl Fleet {
             return Err(invalid("number of moves", &moves.len().to_string(), &rule));
         }
         let checked = moves.iter().map(|one| self.check_single_move(at, *one));
-        let mut waiting: Vec<(MigrationCandidate, HostId, Manner)> =
+        let mut waiting: Vec<(MigrationCandidate, HostId, MigrationMode)> =
             checked.collect::<Result<_, _>>()?;
-        let stopping = waiting.iter().filter(|(_, _, mode)| *mode == Manner::Cold);
+        let stopping = waiting.iter().filter(|(_, _, mode)| *mode == MigrationMode::Cold);
         let stopping = stopping.map(|(candidate, ..)| &*candidate.vm);
         self.check_minimums(stopping).map_err(|(vm, why)| immovable(vm, why))?;
         if let Some(disks) = disks {
@@ -154,9 +154,12 @@ impl Fleet {
             // A VM with a `near` rule is admissible on its target host only after the VM that it
             // must be near. So take the first move that is admissible now, instead of following the
             // request's order.
-            let is_admissible = |(one, target, mode): &(MigrationCandidate, HostId, Manner)| {
-                after.build_target_reservation(at, one, (*target, *mode), admitted.len()).is_ok()
-            };
+            let is_admissible =
+                |(one, target, mode): &(MigrationCandidate, HostId, MigrationMode)| {
+                    after
+                        .build_target_reservation(at, one, (*target, *mode), admitted.len())
+                        .is_ok()
+                };
             let Some(position) = waiting.iter().position(is_admissible) else {
                 after.build_target_reservation(at, first, (*target, *mode), admitted.len())?;
                 break;
@@ -183,11 +186,11 @@ impl Fleet {
         &self,
         at: ApplyContext,
         one: Move,
-    ) -> Result<(MigrationCandidate, HostId, Manner), Rejection> {
+    ) -> Result<(MigrationCandidate, HostId, MigrationMode), Rejection> {
         let vm = self.touchable(at, one.container)?;
         let target = self.host(one.to).ok_or(Rejection::NoSuchHost)?;
         let refuse = |why| immovable(vm, why);
-        if one.manner == Manner::Cold && self.is_at_rest(vm) {
+        if one.manner == MigrationMode::Cold && self.is_at_rest(vm) {
             let mut candidate = self.stopped_candidate(vm).map_err(refuse)?;
             self.check_target_cluster(vm, target.cluster).map_err(refuse)?;
             candidate.demand.cluster = None;
@@ -208,7 +211,7 @@ impl Fleet {
             // cluster when the migration completes.
             candidate.demand.cluster = None;
         }
-        if one.manner == Manner::Live {
+        if one.manner == MigrationMode::Live {
             self.check_live_migratable(vm).map_err(refuse)?;
             self.check_migration_compatible(candidate.from, target).map_err(refuse)?;
         }
@@ -222,7 +225,7 @@ impl Fleet {
         &self,
         at: ApplyContext,
         one: &MigrationCandidate,
-        (target, mode): (HostId, Manner),
+        (target, mode): (HostId, MigrationMode),
         others: usize,
     ) -> Result<(Reservation, Copies), Rejection> {
         let host = self.host(target).ok_or(Rejection::NoSuchHost)?;
@@ -286,7 +289,7 @@ impl Fleet {
         &self,
         host: &Host,
         one: &MigrationCandidate,
-        mode: Manner,
+        mode: MigrationMode,
     ) -> Result<DiskTargets, MigrationBlocker> {
         let transfer = self.disk_transfer(host, one, mode)?;
         let Some(transfer) = transfer else {
@@ -382,10 +385,10 @@ impl Fleet {
         // concurrently without seeing it are rejected. This cannot fail, because no placement is
         // newer than the current log index.
         let _ = self.record_placement(Planned { at: at.index, by: 0 }, to);
-        if mode == Manner::Cold && !self.is_at_rest(&vm) {
+        if mode == MigrationMode::Cold && !self.is_at_rest(&vm) {
             self.order_stop(at, vm.id, true);
         }
-        if mode == Manner::Live {
+        if mode == MigrationMode::Live {
             self.announce_everywhere(at, vm.id);
         }
         self.migrations.put_open(vm.id, Some(Arc::new(migration)));
@@ -406,7 +409,7 @@ impl Fleet {
         at: ApplyContext,
         vm: &ContainerVm,
         [from, to]: [HostId; 2],
-        mode: Manner,
+        mode: MigrationMode,
         reason: MigrationReason,
     ) -> Migration {
         self.migrations.started_count += 1;
@@ -449,13 +452,5 @@ impl Fleet {
                 }
             }
         });
-    }
-}
-
-// Aliases that keep the function names of earlier releases working.
-#[doc(hidden)]
-impl Fleet {
-    pub fn moves_unasked(&self, cluster: ClusterId) -> bool {
-        self.allows_automatic_moves(cluster)
     }
 }

@@ -12,7 +12,7 @@ use crate::fleet::admit::{AdmissionRequest, Delta, LoadBasis, invalid};
 use crate::fleet::volume::mounts::datastores_of_vm;
 use crate::fleet::{ApplyContext, Fleet};
 use berth_model::migration::{Copies, MIRRORS_LABEL, MOVES_DISKS_LABEL};
-use berth_model::mobility::{DiskMove, Manner, Migration, MigrationBlocker};
+use berth_model::mobility::{DiskMove, Migration, MigrationBlocker, MigrationMode};
 use berth_model::stream::ImageTransferOrder;
 use berth_model::{
     Bytes, ContainerId, ContainerVm, DatastoreId, Demand, DiskDemand, EndpointId, FeatureLevel,
@@ -67,18 +67,20 @@ impl Fleet {
         &self,
         host: &Host,
         one: &MigrationCandidate,
-        mode: Manner,
+        mode: MigrationMode,
     ) -> Result<Option<DiskTransfer>, MigrationBlocker> {
         let copies = |host: &Host| match mode {
-            Manner::Live => host.facts.labels.contains_key(MIRRORS_LABEL),
-            Manner::Cold => self.feature_level >= FeatureLevel::HOST_GROUPS && copies_disks(host),
+            MigrationMode::Live => host.facts.labels.contains_key(MIRRORS_LABEL),
+            MigrationMode::Cold => {
+                self.feature_level >= FeatureLevel::HOST_GROUPS && copies_disks(host)
+            }
         };
         let is_unreachable = |id: &DatastoreId| !host.facts.datastores.contains_key(id);
         let is_possible = copies(host) && self.host(one.from).is_some_and(copies);
         let to = one.disk_move.map(|disks| disks.to);
         let is_capable = is_possible
-            && (mode == Manner::Cold || host.facts.labels.contains_key(MOVES_DISKS_LABEL));
-        if to.is_some() && !is_capable && mode == Manner::Cold {
+            && (mode == MigrationMode::Cold || host.facts.labels.contains_key(MOVES_DISKS_LABEL));
+        if to.is_some() && !is_capable && mode == MigrationMode::Cold {
             let why = format!(
                 "{} or its source lacks the label berth.copies-disks; upgrade both hosts",
                 host.facts.name
@@ -103,7 +105,8 @@ impl Fleet {
                 "the container is pinned to that datastore; remove the pin with `berth unpin`";
             return Err(stays(one.delta, why.to_owned()));
         }
-        let source_is_clearing = mode == Manner::Cold && self.has_leftover(one.from, one.vm.id);
+        let source_is_clearing =
+            mode == MigrationMode::Cold && self.has_leftover(one.from, one.vm.id);
         if delta && (source_is_clearing || self.awaits_clearing(host, one.vm.id)) {
             return Err(MigrationBlocker::Clearing { host: host.facts.name.clone() });
         }
@@ -121,11 +124,11 @@ impl Fleet {
                 continue;
             }
             let obstacle = match mode {
-                Manner::Live => self.mirror_obstacle(volume, writes),
-                Manner::Cold if volume.work().is_some() => {
+                MigrationMode::Live => self.mirror_obstacle(volume, writes),
+                MigrationMode::Cold if volume.work().is_some() => {
                     return Err(MigrationBlocker::VolumeBusy { volume: volume.name.clone() });
                 }
-                Manner::Cold => self.copy_obstacle(volume, host, one),
+                MigrationMode::Cold => self.copy_obstacle(volume, host, one),
             };
             if let Some(why) = obstacle {
                 return Err(stays(home, why));

@@ -8,7 +8,7 @@ use crate::fleet::rules::cost;
 use crate::fleet::{ApplyContext, Fleet};
 use berth_model::Host;
 use berth_model::availability::{HaPolicy, Mobility};
-use berth_model::mobility::{DiskMove, Manner, MigrationReason, Move};
+use berth_model::mobility::{DiskMove, MigrationMode, MigrationReason, Move};
 use berth_model::{
     ContainerId, ContainerVm, DatastoreId, EndpointId, HostId, Rejection, Rule, VolumeId,
     VolumeWork,
@@ -89,7 +89,7 @@ impl Fleet {
     pub(crate) fn project_capacity(
         &mut self,
         one: &MigrationCandidate,
-        target: (HostId, Manner),
+        target: (HostId, MigrationMode),
         others: usize,
     ) -> bool {
         let reservation = self.build_target_reservation(self.at_present(), one, target, others);

@@ -17,7 +17,7 @@ use crate::fleet::{ApplyContext, Fleet};
 use berth_model::change::{Answer, Change};
 use berth_model::disk_copy::{COPIES_DISKS_LABEL, DiskCopyReport};
 use berth_model::migration::{MigrationCost, MigrationNumber};
-use berth_model::mobility::{Manner, Migration, MigrationBlocker, MigrationOutcome, Move};
+use berth_model::mobility::{Migration, MigrationBlocker, MigrationMode, MigrationOutcome, Move};
 use berth_model::{
     Bytes, ContainerId, ContainerVm, DatastoreId, Epoch, FeatureLevel, Host, JobReport, JobState,
     Resources, Timestamp, Usage, VmState, Volume, VolumeId, VolumeWork,
@@ -48,7 +48,7 @@ impl Fleet {
                 && self.leftovers_of(id).next().is_some()
                 && self
                     .last_delta_copy(id)
-                    .is_some_and(|last| last.manner == Manner::Cold && is_clearing(last))
+                    .is_some_and(|last| last.manner == MigrationMode::Cold && is_clearing(last))
     }
 
     /// Returns the container VM's latest ended migration that was to copy its delta disk.
@@ -128,7 +128,7 @@ impl Fleet {
     ) -> Option<MigrationCandidate> {
         let (host, _) = vm.state.charged().filter(|(host, _)| *host == one.to)?;
         let is_possible = self.feature_level >= FeatureLevel::HOST_GROUPS
-            && one.manner == Manner::Cold
+            && one.manner == MigrationMode::Cold
             && matches!(self.may_leave(vm), Ok(()) | Err(MigrationBlocker::Pinned));
         let (source, delta) = (self.host(host).filter(|_| is_possible)?, vm.datastore?);
         let matched = self.matched(vm.endpoint(), vm.labels());
@@ -190,7 +190,7 @@ impl Fleet {
 
     /// Whether the migration has a phase in which its disks are copied offline.
     pub(super) fn copies_offline(&self, migration: &Migration) -> bool {
-        migration.manner == Manner::Cold
+        migration.manner == MigrationMode::Cold
             && (!migration.copies.is_empty() || self.moves_only_disks(migration))
     }
 
@@ -206,8 +206,9 @@ impl Fleet {
     }
 
     fn cold_copies_of(&self, id: VolumeId) -> impl Iterator<Item = &Migration> {
-        self.migrations()
-            .filter(move |open| open.manner == Manner::Cold && open.copies.of_volume(id).is_some())
+        self.migrations().filter(move |open| {
+            open.manner == MigrationMode::Cold && open.copies.of_volume(id).is_some()
+        })
     }
 
     /// Switches to the copies. A VM that the migration stopped starts on the target host, or by ordinary

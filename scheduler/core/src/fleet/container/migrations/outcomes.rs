@@ -10,7 +10,7 @@ use berth_model::change::{Answer, Change};
 
 use berth_model::event::{FleetEventKind, Subject};
 use berth_model::migration::{MigrationCost, MigrationNumber, Progress};
-use berth_model::mobility::{Cause, Manner, Migration, MigrationOutcome, MigrationReason};
+use berth_model::mobility::{Cause, Migration, MigrationMode, MigrationOutcome, MigrationReason};
 use berth_model::{
     ChangedPart, ContainerId, ContainerVm, EndpointId, FeatureLevel, FoundVm, HostId, Reservation,
     ReservationId, VmState,
@@ -77,7 +77,7 @@ impl Fleet {
         let Migration { from, to, manner: mode, endpoint, .. } = cancelled;
         self.migrations.put_open(id, Some(Arc::new(cancelled)));
         match mode {
-            Manner::Live => {
+            MigrationMode::Live => {
                 self.mark_host(from, at.index);
                 self.mark_host(to, at.index);
                 self.emit_change(
@@ -87,10 +87,10 @@ impl Fleet {
                     ChangedPart::MigrationCancelled,
                 );
             }
-            Manner::Cold if self.offline_copy_of(id).is_some() => {
+            MigrationMode::Cold if self.offline_copy_of(id).is_some() => {
                 self.end_on_source_and_drop_copies(at, id, why);
             }
-            Manner::Cold => self.end_on_source(at, id, why),
+            MigrationMode::Cold => self.end_on_source(at, id, why),
         }
         true
     }
@@ -144,7 +144,7 @@ impl Fleet {
     fn may_report_outcome(&self, host: HostId, id: ContainerId, number: MigrationNumber) -> bool {
         self.migration_of(id).is_some_and(|open| {
             open.number == number
-                && open.manner == Manner::Live
+                && open.manner == MigrationMode::Live
                 && [open.from, open.to].contains(&host)
         })
     }
@@ -190,15 +190,15 @@ impl Fleet {
         let waits = vm.is_some_and(|vm| matches!(vm.state, VmState::Waiting { .. }));
         let on_source = vm.filter(|vm| vm.state.charged().is_some_and(|(host, _)| host == from));
         let can_continue = on_source.map(|vm| match mode {
-            Manner::Live => matches!(vm.state, VmState::Running { stop: None, .. }),
-            Manner::Cold => vm.comes_back,
+            MigrationMode::Live => matches!(vm.state, VmState::Running { stop: None, .. }),
+            MigrationMode::Cold => vm.comes_back,
         });
         match can_continue {
             Some(true) => self.mark_host(to, at.index),
             Some(false) => {
                 self.mark_migration_cancelled(at, id, "its container VM is being stopped");
             }
-            None if waits && mode == Manner::Cold => {
+            None if waits && mode == MigrationMode::Cold => {
                 self.migrations.due.insert(id);
             }
             None if self.migration_of(id).is_some_and(|open| self.copies_offline(open)) => {
@@ -343,7 +343,7 @@ impl Fleet {
         let Some(from) = vm.last_host else { return };
         let reason =
             MigrationReason::new(Cause::Found, "it moved after the backup that was restored");
-        let migration = self.new_record(at, &vm, [from, to], Manner::Live, reason);
+        let migration = self.new_record(at, &vm, [from, to], MigrationMode::Live, reason);
         self.record_outcome(at, migration, MigrationOutcome::Moved(MigrationCost::default()));
     }
 }

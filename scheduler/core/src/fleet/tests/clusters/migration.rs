@@ -2,12 +2,14 @@
 
 use super::*;
 use crate::mobility::{Leaving, Mover, Usage, drain_status, moves_for, moves_to_cluster};
-use berth_model::mobility::Manner::{Cold, Live};
-use berth_model::mobility::{Cause, Manner, Migration, MigrationBlocker, MigrationReason, Move};
+use berth_model::mobility::MigrationMode::{Cold, Live};
+use berth_model::mobility::{
+    Cause, Migration, MigrationBlocker, MigrationMode, MigrationReason, Move,
+};
 use berth_model::{ClusterPolicy, ContainerSpec, Timestamp};
 
 /// Plans and begins the migration of container 1, as `berth migrate --to-cluster` does.
-fn begin(cell: &mut Cell, to: ClusterId, cold: bool) -> Result<(u8, Manner), Rejection> {
+fn begin(cell: &mut Cell, to: ClusterId, cold: bool) -> Result<(u8, MigrationMode), Rejection> {
     let moves = moves_to_cluster(&cell.fleet, vm_id(1), to, cold)?;
     let first = (moves[0].to.as_bytes()[0], moves[0].manner);
     let reason = MigrationReason::new(Cause::Operator, "asked");
@@ -220,7 +222,7 @@ fn cluster_drain_falls_back_to_cold_migration() {
     cell.run(1, 1);
     cell.apply_as_system(drain(None, false)).unwrap();
     run_mover(&mut cell);
-    let modes: Vec<Manner> = cell.fleet.ended_migrations().map(|it| it.manner).collect();
+    let modes: Vec<MigrationMode> = cell.fleet.ended_migrations().map(|it| it.manner).collect();
     assert_eq!((cell.host_of(1), modes), (Some(3), vec![Cold]));
 }
 

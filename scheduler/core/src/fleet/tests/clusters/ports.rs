@@ -3,7 +3,7 @@
 use super::*;
 use crate::directory::{SentDirectory, directory_for, hosts_concerned};
 use crate::fleet::NetworkLocations;
-use berth_model::mobility::Manner;
+use berth_model::mobility::MigrationMode;
 use berth_model::network::Directory;
 use std::collections::BTreeMap;
 
@@ -121,7 +121,7 @@ fn published_port_is_served_by_same_hosts_after_cross_cluster_failover() {
 #[test]
 fn same_hosts_serve_port_throughout_cross_cluster_migration() {
     let mut switches = Switches::new(&[CLUSTER, OTHER_CLUSTER]);
-    switches.cell.apply_as_system(migrate(&[(1, 3)], Manner::Live)).unwrap();
+    switches.cell.apply_as_system(migrate(&[(1, 3)], MigrationMode::Live)).unwrap();
     assert_eq!(switches.update(), [(1, 1), (2, 1), (3, 1)]);
     switches.cell.moved(1, 3);
     assert_eq!(switches.update(), [(1, 3), (2, 3), (3, 3)]);
@@ -144,7 +144,7 @@ fn hosts_of_a_migration_between_clusters_know_each_other_while_it_lasts() {
         known.collect::<Vec<_>>()
     };
     assert_eq!(known(&cell), [false, false]);
-    cell.apply_as_system(migrate(&[(1, 3)], Manner::Live)).unwrap();
+    cell.apply_as_system(migrate(&[(1, 3)], MigrationMode::Live)).unwrap();
     assert_eq!(known(&cell), [true, true]);
     cell.moved(1, 3);
     assert_eq!(known(&cell), [false, false]);

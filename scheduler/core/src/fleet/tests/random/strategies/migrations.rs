@@ -6,11 +6,11 @@ use berth_model::Incarnation;
 use berth_model::availability::ShutdownPolicy;
 use berth_model::disk_copy::DiskCopyReport;
 use berth_model::migration::{MigrationCost, MigrationNumber};
-use berth_model::mobility::Manner;
+use berth_model::mobility::MigrationMode;
 use berth_model::rolling::{HostStep, RollingOptions, RollingStep};
 
 pub fn migration_commands() -> impl Strategy<Value = CommandBody> {
-    let mode = prop_oneof![3 => Just(Manner::Live), 1 => Just(Manner::Cold)];
+    let mode = prop_oneof![3 => Just(MigrationMode::Live), 1 => Just(MigrationMode::Cold)];
     let hosts = || prop::collection::btree_set(host().prop_map(host_id), 1..3);
     let policy = prop::option::of(Just(ShutdownPolicy::Migrate));
     prop_oneof![

@@ -6,7 +6,7 @@ use super::coverage::Occasion;
 use berth_model::availability::{HaPolicy, Proof};
 use berth_model::disk_copy::DiskCopyReport;
 use berth_model::migration::MigrationCost;
-use berth_model::mobility::Manner;
+use berth_model::mobility::MigrationMode;
 use berth_model::{
     CommandBody, ContainerId, ContainerVm, Epoch, Exit, Fact, Host, HostFacts, HostId, HostState,
     JobReport, JobState, RestartPolicy, Timestamp, VmState,
@@ -115,7 +115,7 @@ fn facts_of(cell: &mut Cell, host: HostId) -> Vec<Fact> {
     facts.extend(orphaned_disks.map(|(container, _)| Fact::Discarded { container }));
     for open in fleet.migrations_to(host).filter(|it| cell.outages.dead_hosts.contains(&it.from)) {
         let (container, number, reason) = (open.container, open.number, "no source".to_owned());
-        if open.manner == Manner::Live {
+        if open.manner == MigrationMode::Live {
             facts.push(Fact::VmStayed { container, number, reason });
         }
     }
@@ -132,7 +132,9 @@ fn fact_of(cell: &mut Cell, host: HostId, vm: &ContainerVm) -> Option<Fact> {
     if cell.outages.lost_runs.contains(&(host, container, epoch)) {
         return exited(Exit::lost_with_host());
     }
-    if let Some(open) = cell.fleet.migration_of(container).filter(|it| it.manner == Manner::Live) {
+    if let Some(open) =
+        cell.fleet.migration_of(container).filter(|it| it.manner == MigrationMode::Live)
+    {
         let number = open.number;
         let must_fail = open.cancelled.is_some() || cell.outages.dead_hosts.contains(&open.to);
         return Some(

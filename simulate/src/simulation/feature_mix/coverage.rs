@@ -18,7 +18,7 @@ pub(super) enum Occasion {
 const OCCASIONS: [Occasion; 3] = [Occasion::Failover, Occasion::Drain, Occasion::Migration];
 const FEATURES: usize = Feature::ALL.len();
 
-/// Coverage counts of one or more swarm simulations: the feature pairs exercised and the checks
+/// Coverage counts of one or more feature-mix simulations: the feature pairs exercised and the checks
 /// evaluated.
 #[derive(Clone, Debug)]
 pub struct Coverage {

@@ -1,10 +1,10 @@
 //! Checks the predictions of `explain`: the change that would admit a request, and the clusters
 //! that have capacity for a container VM.
 
-use crate::simulation::swarm::cell::Cell;
-use crate::simulation::swarm::clients::PlacementRequest;
-use crate::simulation::swarm::oracle::{Oracle, Request, Verdict};
-use crate::simulation::swarm::{Violation, workload};
+use crate::simulation::feature_mix::cell::Cell;
+use crate::simulation::feature_mix::clients::PlacementRequest;
+use crate::simulation::feature_mix::oracle::{Oracle, Request, Verdict};
+use crate::simulation::feature_mix::{Violation, workload};
 use berth_model::placement::explanation::Relaxation;
 use berth_model::{Admission, ClusterPolicy, CommandBody, Demand, EndpointId, Host, Quota, Victim};
 use berth_scheduler_core::placement::relocation::room_by_cluster;

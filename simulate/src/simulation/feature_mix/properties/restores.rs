@@ -1,7 +1,7 @@
 //! Restores an older backup of a settled cell, whose state stands for the hosts and datastores.
 
-use crate::simulation::swarm::cell::Cell;
-use crate::simulation::swarm::{Violation, nodes};
+use crate::simulation::feature_mix::cell::Cell;
+use crate::simulation::feature_mix::{Violation, nodes};
 use berth_model::command::CommandBody;
 use berth_model::recovery::FoundDisk;
 use berth_model::report::FoundVm;

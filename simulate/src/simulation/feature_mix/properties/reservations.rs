@@ -1,8 +1,8 @@
 //! A container VM inherits the entire demand of its reservation, and the reservation determines
 //! only the first start. `safety` checks the host of that start.
 
-use crate::simulation::swarm::cell::Cell;
-use crate::simulation::swarm::{Violation, clients, workload};
+use crate::simulation::feature_mix::cell::Cell;
+use crate::simulation::feature_mix::{Violation, clients, workload};
 use berth_model::{
     Bytes, CommandBody, ContainerId, Demand, FeatureLevel, PlacementSpec, Rejection, Reservation,
 };

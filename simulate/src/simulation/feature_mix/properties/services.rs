@@ -1,13 +1,13 @@
 //! Services: no slot is filled twice, the minimum of ready replicas holds, and every service
 //! converges or has a true reason not to.
 
-use crate::simulation::invariants::Step;
-use crate::simulation::swarm::Violation;
-use crate::simulation::swarm::cell::Cell;
-use crate::simulation::swarm::oracle::is_connected;
-use crate::simulation::swarm::oracle::services::{
+use crate::simulation::feature_mix::Violation;
+use crate::simulation::feature_mix::cell::Cell;
+use crate::simulation::feature_mix::oracle::is_connected;
+use crate::simulation::feature_mix::oracle::services::{
     is_active, is_ready, minimum, ready_slots, tasks,
 };
+use crate::simulation::invariants::Step;
 use berth_model::service::{RestartCondition, RolloutState, Service, Task, TaskPhase};
 use berth_model::{CommandBody, ContainerVm, Health, VmState};
 use berth_scheduler_core::fleet::Fleet;

@@ -1,4 +1,4 @@
-//! The properties of the swarm simulation. A violation starts with the name of its property.
+//! The properties of the feature-mix simulation. A violation starts with the name of its property.
 //!
 //! | property | file | it holds if |
 //! |---|---|---|

@@ -1,9 +1,9 @@
 //! Checks that the moves predicted by `what-if` and by balancing advice match the actual moves.
 
-use crate::simulation::swarm::cell::Cell;
-use crate::simulation::swarm::coverage::Occasion;
-use crate::simulation::swarm::oracle::is_connected;
-use crate::simulation::swarm::{Violation, nodes, operator};
+use crate::simulation::feature_mix::cell::Cell;
+use crate::simulation::feature_mix::coverage::Occasion;
+use crate::simulation::feature_mix::oracle::is_connected;
+use crate::simulation::feature_mix::{Violation, nodes, operator};
 use berth_model::mobility::Cause;
 use berth_model::{CommandBody, ContainerId, EndpointId, Host, HostId, Timestamp};
 use berth_scheduler_core::fleet::Fleet;

@@ -1,10 +1,10 @@
-//! Runs only the swarm simulation on many seeds, on all cores. It prints each failure, how often
+//! Runs only the feature-mix simulation on many seeds, on all cores. It prints each failure, how often
 //! each check ran, and the pairs of features that occurred together least often. With a single
 //! seed, it prints the trace.
 //!
-//! `cargo run -p berth-simulate --example swarm -- 1 20000`: first seed, number of seeds.
+//! `cargo run -p berth-simulate --example feature_mix -- 1 20000`: first seed, number of seeds.
 
-use berth_simulate::simulation::{Options, Trace, swarm};
+use berth_simulate::simulation::{Options, Trace, feature_mix};
 use std::io::Write as _;
 
 const STEPS: u64 = 10_000;
@@ -15,10 +15,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let (first, count): (u64, u64) = (number(1)?, number(1)?);
     let mut out = std::io::stdout();
     if count == 1 {
-        let outcome = swarm::run(Options { seed: first, steps: STEPS }, Trace::to(out));
+        let outcome = feature_mix::run(Options { seed: first, steps: STEPS }, Trace::to(out));
         return outcome.report.reason.map_or(Ok(()), |reason| Err(reason.into()));
     }
-    let (failures, coverage) = swarm::run_many(first..first + count, STEPS);
+    let (failures, coverage) = feature_mix::run_many(first..first + count, STEPS);
     for (seed, reason) in &failures {
         writeln!(out, "seed {seed}: {reason}")?;
     }

@@ -1,4 +1,4 @@
-//! Swarm simulations pass, cover every pair of features, are reproducible, and find injected bugs.
+//! Feature-mix simulations pass, cover every pair of features, are reproducible, and find injected bugs.
 
 use super::*;
 use crate::simulation::parallel::in_parallel;
@@ -28,11 +28,15 @@ const SEEDS_MAX: u64 = 3000;
 const CHECKS: usize = 37;
 
 #[test]
-fn swarm_seeds_pass_and_cover_every_pair_of_placement_features() {
+fn feature_mix_seeds_pass_and_cover_every_pair_of_placement_features() {
     let long = std::env::var_os("BERTH_LONG").is_some();
     let (first, count) = (first_seed(long), if long { 5000 } else { 300 });
     let (failures, coverage) = run_many(first..first + count, STEPS);
-    assert_eq!(failures, [], "for a trace: cargo run -p berth-simulate --example swarm -- SEED");
+    assert_eq!(
+        failures,
+        [],
+        "for a trace: cargo run -p berth-simulate --example feature_mix -- SEED"
+    );
     let meetings = coverage.meetings();
     let missed: Vec<_> = meetings.iter().filter(|(count, _)| *count == 0).collect();
     assert!(missed.is_empty(), "these feature combinations were never covered: {missed:?}");
@@ -73,7 +77,7 @@ fn seeds_that_found_rare_bugs_pass() {
 }
 
 #[test]
-fn same_seed_gives_identical_swarm_trace() {
+fn same_seed_gives_identical_feature_mix_trace() {
     let trace = |seed| {
         let buffer = TraceBuffer::default();
         run(Options { seed, steps: STEPS }, Trace::to(buffer.clone()));
@@ -87,7 +91,7 @@ fn same_seed_gives_identical_swarm_trace() {
 
 #[test]
 fn recorded_seeds_detect_the_injected_bug_of_each_property() {
-    let mut recorded = Recorded::open("swarm");
+    let mut recorded = Recorded::open("feature_mix");
     for (bug, property) in PLANTED {
         planted::plant(Some(bug));
         let is_detected = recorded.detect(bug, SEEDS_MAX, |seeds| {
@@ -109,7 +113,7 @@ fn covered_by(seed: u64) -> BTreeSet<String> {
     let outcome = run(Options { seed, steps: STEPS }, Trace::default());
     assert_eq!(
         outcome.report.reason, None,
-        "cargo run -p berth-simulate --example swarm -- {seed}"
+        "cargo run -p berth-simulate --example feature_mix -- {seed}"
     );
     let met = outcome.coverage.meetings().into_iter().filter(|(count, _)| *count > 0);
     met.map(|(_, name)| name)
@@ -120,7 +124,7 @@ fn covered_by(seed: u64) -> BTreeSet<String> {
 #[test]
 fn recorded_seeds_pass_and_cover_every_pair_of_placement_features() {
     let (mut recorded, total) =
-        (Recorded::open("swarm-coverage"), Coverage::default().meetings().len() + CHECKS);
+        (Recorded::open("feature_mix-coverage"), Coverage::default().meetings().len() + CHECKS);
     if recorded.all().into_iter().flat_map(covered_by).collect::<BTreeSet<_>>().len() == total {
         return;
     }
@@ -139,6 +143,6 @@ fn recorded_seeds_pass_and_cover_every_pair_of_placement_features() {
         covered.extend(more.iter().cloned());
         chosen.push(*seed);
     }
-    assert_eq!(covered.len(), total, "`cargo xtask test swarm_seeds_pass` names the gaps");
+    assert_eq!(covered.len(), total, "`cargo xtask test feature_mix_seeds_pass` names the gaps");
     recorded.replace("pairs", chosen);
 }

@@ -1,4 +1,4 @@
-//! The swarm simulation: each seed enables a random subset of the features that affect placement,
+//! The feature-mix simulation: each seed enables a random subset of the features that affect placement,
 //! so that every pair of features occurs together in some failover, drain and migration (Groce et
 //! al., "Swarm Testing", ISSTA 2012).
 //!
@@ -45,7 +45,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 /// The rounds that share the budget of steps. One more adds the operations on groups of hosts.
 const ROUNDS: u64 = 3;
-/// One tick of the swarm simulation uses up this many steps of the [`Options::steps`] budget.
+/// One tick of the feature-mix simulation uses up this many steps of the [`Options::steps`] budget.
 const STEPS_PER_TICK: u64 = 200;
 
 /// The description of a violated property.

@@ -1,11 +1,11 @@
 //! A violated rule must not block a move that makes it no worse, whether an operator requests the
 //! move or it repairs another rule. `drains` checks this property for drains.
 
-use crate::simulation::swarm::Violation;
-use crate::simulation::swarm::cell::Cell;
-use crate::simulation::swarm::coverage::Occasion;
-use crate::simulation::swarm::oracle::services::may_stop;
-use crate::simulation::swarm::oracle::{Oracle, Verdict, is_connected};
+use crate::simulation::feature_mix::Violation;
+use crate::simulation::feature_mix::cell::Cell;
+use crate::simulation::feature_mix::coverage::Occasion;
+use crate::simulation::feature_mix::oracle::services::may_stop;
+use crate::simulation::feature_mix::oracle::{Oracle, Verdict, is_connected};
 use berth_model::availability::{HaPolicy, Mobility};
 use berth_model::mobility::{Cause, MigrationReason, Move};
 use berth_model::{CommandBody, ContainerVm, FeatureLevel, Host, Victim, VmState};

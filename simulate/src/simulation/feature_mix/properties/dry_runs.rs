@@ -1,8 +1,8 @@
 //! Checks that the predictions of `capacity` queries and dry runs match the actual placements.
 
-use crate::simulation::swarm::cell::Cell;
-use crate::simulation::swarm::clients::{self, PlacementRequest};
-use crate::simulation::swarm::{Violation, nodes, operator, workload};
+use crate::simulation::feature_mix::cell::Cell;
+use crate::simulation::feature_mix::clients::{self, PlacementRequest};
+use crate::simulation::feature_mix::{Violation, nodes, operator, workload};
 use berth_model::{Admission, Demand, EndpointId, GangId, PlacementSpec, ReservationId};
 use berth_scheduler_core::planner::placing::{PlaceAnswer, PlaceMode};
 use berth_scheduler_core::whatif::{self, WhatIfQuery, WhatIfResult};

@@ -1,10 +1,10 @@
 //! Progress of drains: once the cell is in a steady state, each container VM on a drained host must
 //! have a valid reason why it cannot move (a blocker).
 
-use crate::simulation::swarm::Violation;
-use crate::simulation::swarm::cell::Cell;
-use crate::simulation::swarm::oracle::services::{is_ready, may_stop};
-use crate::simulation::swarm::oracle::{Oracle, Request, Verdict, is_connected};
+use crate::simulation::feature_mix::Violation;
+use crate::simulation::feature_mix::cell::Cell;
+use crate::simulation::feature_mix::oracle::services::{is_ready, may_stop};
+use crate::simulation::feature_mix::oracle::{Oracle, Request, Verdict, is_connected};
 use berth_model::availability::{HaPolicy, Mobility};
 use berth_model::mobility::MigrationBlocker;
 use berth_model::{ContainerVm, Host, Rejection, Timestamp, Victim, VmState};

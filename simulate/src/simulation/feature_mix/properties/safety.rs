@@ -1,9 +1,9 @@
 //! Safety: the oracle must admit every start and move that the fleet accepted.
 
+use crate::simulation::feature_mix::Violation;
+use crate::simulation::feature_mix::cell::Cell;
+use crate::simulation::feature_mix::oracle::{Oracle, Verdict};
 use crate::simulation::invariants::Step;
-use crate::simulation::swarm::Violation;
-use crate::simulation::swarm::cell::Cell;
-use crate::simulation::swarm::oracle::{Oracle, Verdict};
 use berth_model::command::{Decision, PlaceItem};
 use berth_model::mobility::Move;
 use berth_model::{Change, CommandBody, FeatureLevel, Victim};

@@ -1,10 +1,12 @@
 //! Progress: in a settled cell, every container VM that should run is running, unless no host
 //! admits it.
 
-use crate::simulation::swarm::Violation;
-use crate::simulation::swarm::cell::Cell;
-use crate::simulation::swarm::oracle::services::{is_active, is_ready};
-use crate::simulation::swarm::oracle::{CAPACITY, Oracle, Request, Verdict, is_connected, volumes};
+use crate::simulation::feature_mix::Violation;
+use crate::simulation::feature_mix::cell::Cell;
+use crate::simulation::feature_mix::oracle::services::{is_active, is_ready};
+use crate::simulation::feature_mix::oracle::{
+    CAPACITY, Oracle, Request, Verdict, is_connected, volumes,
+};
 use berth_model::availability::HaPolicy;
 use berth_model::{ContainerVm, Host, Victim, VmState};
 use berth_scheduler_core::fleet::Fleet;
