@@ -35,7 +35,11 @@ const ACCESS: u8 = 5;
 pub fn requested(spec: &GuestSpec) -> Vec<Device> {
     let devices = spec.volumes.iter().filter_map(|text| match Mount::read(text) {
         Mount::Device(device) => Some(device),
-        Mount::Own(_) | Mount::Volume(_) | Mount::Copy(_) | Mount::Secret(_) => None,
+        Mount::Own(_)
+        | Mount::Unknown(_)
+        | Mount::Volume(_)
+        | Mount::Copy(_)
+        | Mount::Secret(_) => None,
     });
     devices.collect()
 }

@@ -55,10 +55,12 @@ pub fn open_subpath(top: &Path, subpath: &str, is_files_volume: bool) -> Result<
 pub fn mounts(spec: &GuestSpec) -> Result<Vec<(VolumeMount, Box<Volume>)>, AgentError> {
     let mounts = spec.volumes.iter().filter_map(|text| match Mount::read(text) {
         Mount::Own(_) | Mount::Device(_) | Mount::Copy(_) | Mount::Secret(_) => None,
-        Mount::Volume(mount) => Some(mount),
+        Mount::Unknown(_) => Some(Err(AgentError::new("cannot read a mount; run `berth assets`"))),
+        Mount::Volume(mount) => Some(Ok(mount)),
     });
     mounts
-        .map(|mut mount| {
+        .map(|mount| {
+            let mut mount = mount?;
             let volume = mount.found.take().ok_or_else(|| {
                 AgentError::new(format!("the node sent no description of {}", mount.volume))
             })?;

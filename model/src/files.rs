@@ -83,7 +83,11 @@ impl ContainerSpec {
         let texts = self.volumes.iter().filter(|text| text.starts_with(r#"{"source":"#));
         texts.filter_map(|text| match Mount::read(text) {
             Mount::Copy(copy) => Some(copy),
-            Mount::Own(_) | Mount::Volume(_) | Mount::Device(_) | Mount::Secret(_) => None,
+            Mount::Own(_)
+            | Mount::Unknown(_)
+            | Mount::Volume(_)
+            | Mount::Device(_)
+            | Mount::Secret(_) => None,
         })
     }
 }

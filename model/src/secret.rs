@@ -157,7 +157,11 @@ impl SecretMount {
         let candidates = texts.iter().filter(|text| text.starts_with("{\"secret\":"));
         candidates.filter_map(|text| match Mount::read(text) {
             Mount::Secret(mount) => Some(mount),
-            Mount::Own(_) | Mount::Volume(_) | Mount::Device(_) | Mount::Copy(_) => None,
+            Mount::Own(_)
+            | Mount::Unknown(_)
+            | Mount::Volume(_)
+            | Mount::Device(_)
+            | Mount::Copy(_) => None,
         })
     }
 }

@@ -131,7 +131,11 @@ pub fn storage_links(mounts: &[String]) -> BTreeMap<VolumeId, StorageLink> {
     let linked = mounts.iter().filter(|text| text.contains(r#""link":"#));
     let links = linked.filter_map(|text| match Mount::read(text) {
         Mount::Volume(mount) => Some((mount.volume, mount.link?)),
-        Mount::Own(_) | Mount::Device(_) | Mount::Copy(_) | Mount::Secret(_) => None,
+        Mount::Own(_)
+        | Mount::Unknown(_)
+        | Mount::Device(_)
+        | Mount::Copy(_)
+        | Mount::Secret(_) => None,
     });
     links.collect()
 }

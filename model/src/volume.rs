@@ -435,6 +435,8 @@ pub enum Mount {
     Device(Device),
     Copy(FileCopy),
     Secret(SecretMount),
+    /// An entry that this release cannot read. It is kept as it is, and fails every start.
+    Unknown(String),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -464,9 +466,8 @@ pub struct VolumeMount {
 }
 
 impl Mount {
-    /// Parses a mount. Never fails: text that matches no other kind of mount is a directory path.
+    /// Parses a mount. A directory is stored as its path, and every other kind as JSON.
     pub fn read(text: &str) -> Mount {
-        // Fast path: skip JSON parsing for plain paths, which begin with a slash.
         if !text.starts_with('{') {
             return Mount::Own(text.to_owned());
         }
@@ -475,12 +476,12 @@ impl Mount {
             .or_else(|_| serde_json::from_str(text).map(Mount::Device))
             .or_else(|_| serde_json::from_str(text).map(Mount::Copy))
             .or_else(|_| serde_json::from_str(text).map(Mount::Secret))
-            .unwrap_or_else(|_| Mount::Own(text.to_owned()))
+            .unwrap_or_else(|_| Mount::Unknown(text.to_owned()))
     }
 
     pub fn text(&self) -> String {
         let json = match self {
-            Mount::Own(path) => return path.clone(),
+            Mount::Own(text) | Mount::Unknown(text) => return text.clone(),
             Mount::Volume(mount) => serde_json::to_string(mount),
             Mount::Device(device) => serde_json::to_string(device),
             Mount::Copy(copy) => serde_json::to_string(copy),
@@ -493,6 +494,7 @@ impl Mount {
     pub fn path(&self) -> &str {
         match self {
             Mount::Own(path) => path,
+            Mount::Unknown(_) => "",
             Mount::Volume(mount) => &mount.path,
             Mount::Device(device) => &device.path,
             Mount::Copy(copy) => &copy.path,
@@ -509,7 +511,7 @@ impl Mount {
     /// Whether the mount is a device or a volume subpath. Both need feature level 4.
     pub fn is_device_or_subpath(&self) -> bool {
         match self {
-            Mount::Own(_) | Mount::Copy(_) | Mount::Secret(_) => false,
+            Mount::Own(_) | Mount::Unknown(_) | Mount::Copy(_) | Mount::Secret(_) => false,
             Mount::Volume(mount) => !mount.subpath.is_empty(),
             Mount::Device(_) => true,
         }
@@ -595,8 +597,12 @@ mod tests {
     }
 
     #[test]
-    fn unrecognized_mount_text_parses_as_directory() {
-        for text in ["/data", "data", "", "{", "{}", r#"{"volume":"data","path":"/data"}"#] {
+    fn unreadable_mount_is_kept_and_is_no_directory() {
+        for text in ["{", "{}", r#"{"volume":"data","path":"/data"}"#] {
+            assert_eq!(Mount::read(text), Mount::Unknown(text.to_owned()));
+            assert_eq!(Mount::read(text).text(), text);
+        }
+        for text in ["/data", "data", ""] {
             let mount = Mount::read(text);
             assert_eq!(mount, Mount::Own(text.to_owned()));
             assert_eq!((mount.text().as_str(), mount.path()), (text, text));

@@ -4,7 +4,7 @@
 //! registry allow-list apply. A fixed container name keeps the builder unique across concurrent
 //! requests and replicas. An idle builder exits and is then removed, but its cache volume remains.
 
-use crate::containers::create::ContainerRequest;
+use crate::containers::create::Creation;
 use crate::containers::guest_operations;
 use crate::containers::logs::{Log, LogQuery};
 use crate::containers::output::Captured;
@@ -13,17 +13,20 @@ use crate::images::{pull, remove};
 use crate::lease::Lease;
 use crate::outcome;
 use crate::streams::{NodeStream, StreamChunk};
-use crate::translate::container::request::CreateRequest;
+use crate::translate::container::document;
 use crate::translate::network::host_gateway;
 use crate::{Context, ErrorKind, OperationError, Target, View};
 use berth_model::ContainerVm;
 use berth_model::builder::{
     BUILDER_LABEL, BUILDER_NAME, BuilderSettings, CACHE_VOLUME, PREPARE_ENGINE,
 };
+use berth_model::container::definition::{
+    ContainerDefinition, MountDefinition, NicSelection, VolumeDefinition,
+};
 use berth_model::container::guest_operation::GuestOperation;
+use berth_model::guest::TmpfsMount;
 use berth_model::image::registry::Credentials;
 use berth_model::{ContainerId, VmState};
-use serde_json::json;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 
@@ -214,38 +217,37 @@ async fn create(context: &Context, view: &View) -> Result<(), OperationError> {
             ))
         })?;
     }
-    let mut cache = json!({"Type": "volume", "Source": CACHE_VOLUME, "Target": "/var/lib/docker"});
+    let mut volume = VolumeDefinition { name: Some(CACHE_VOLUME.to_owned()), ..Default::default() };
     if view.fleet.volume_named(view.endpoint, CACHE_VOLUME).is_none() {
-        cache["VolumeOptions"] = json!({"DriverConfig": {"Options": {"Capacity": CACHE_CAPACITY}}});
+        volume.options.insert("Capacity".to_owned(), CACHE_CAPACITY.to_owned());
     }
     let script = format!(
         "{PREPARE_ENGINE}socket={SOCKET} idle={IDLE_SECONDS} host_gateway={}{RUN_ENGINE}",
         host_gateway::ADDRESS
     );
-    let body = json!({
-        "Image": image,
-        "User": "0",
-        "Entrypoint": ["sh", "-c", script],
-        "Labels": {BUILDER_LABEL: "true"},
-        "StopTimeout": 30,
-        "HostConfig": {
-            "AutoRemove": true,
-            // dockerd does not reap the orphaned shims of finished build steps.
-            "Init": true,
-            "Privileged": true,
-            "NanoCpus": cpu.0.saturating_mul(1_000_000),
-            "Memory": memory.0,
-            "Mounts": [cache],
-            "Tmpfs": {"/run": "exec,dev,suid"},
-        },
-    });
-    let request = ContainerRequest {
-        name: Some(BUILDER_NAME.to_owned()),
-        document: body.to_string(),
-        settings: CreateRequest::read(body)?,
-        ..ContainerRequest::default()
+    let mut definition = ContainerDefinition {
+        image: image.to_string(),
+        labels: [(BUILDER_LABEL.to_owned(), "true".to_owned())].into(),
+        auto_remove: true,
+        ..Default::default()
     };
-    match create::create(context, &context.view().await?, request).await {
+    let ContainerDefinition { process, resources, confinement, network, storage, .. } =
+        &mut definition;
+    (process.user, process.stop_timeout_seconds) = ("0".to_owned(), Some(30));
+    process.entrypoint = Some(vec!["sh".to_owned(), "-c".to_owned(), script]);
+    (resources.cpu, resources.memory) = (Some(cpu), Some(memory));
+    // dockerd does not reap the orphaned shims of finished build steps, so it needs an init process.
+    (confinement.init, confinement.privileged) = (true, true);
+    network.nics = NicSelection::bridge();
+    let (path, subpath) = ("/var/lib/docker".to_owned(), String::new());
+    let run = TmpfsMount { exec: true, devices: true, suid: true, ..TmpfsMount::new("/run") };
+    storage.mounts = vec![
+        MountDefinition::Volume { path, volume, read_only: false, copy: true, subpath },
+        MountDefinition::Tmpfs(run),
+    ];
+    let (name, document) = (Some(BUILDER_NAME.to_owned()), document::of(&definition));
+    let request = Creation { name, definition, document, ..Creation::default() };
+    match create::submit(context, &context.view().await?, request).await {
         // A concurrent request created the builder first.
         Err(_) if context.newest().container_named(view.endpoint, BUILDER_NAME).is_some() => Ok(()),
         created => created.map(drop),

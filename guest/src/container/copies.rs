@@ -21,7 +21,11 @@ pub struct DetachedCopy {
 pub fn of(spec: &GuestSpec) -> impl Iterator<Item = FileCopy> {
     spec.volumes.iter().filter_map(|text| match Mount::read(text) {
         Mount::Copy(copy) => Some(copy),
-        Mount::Own(_) | Mount::Volume(_) | Mount::Device(_) | Mount::Secret(_) => None,
+        Mount::Own(_)
+        | Mount::Unknown(_)
+        | Mount::Volume(_)
+        | Mount::Device(_)
+        | Mount::Secret(_) => None,
     })
 }
 

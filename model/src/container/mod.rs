@@ -20,6 +20,7 @@
 //! `Pending` has disk space allocated on its datastore.
 
 pub mod confinement;
+pub mod definition;
 pub mod device;
 pub mod disk_limits;
 pub mod exec;

@@ -3,7 +3,7 @@
 use crate::answer::Answer;
 use crate::call::{Call, created};
 use crate::error::DockerError;
-use berth_api_operations::containers::create::{self, ContainerRequest};
+use berth_api_operations::containers::create::{self, Creation};
 use berth_api_operations::translate::container::request::{CreateRequest, check_namespace_modes};
 use berth_api_operations::translate::fields;
 use berth_api_operations::translate::name;
@@ -29,15 +29,19 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
         return Err(DockerError::bad("config cannot be empty in order to create a container"));
     }
     check_namespace_modes(&document)?;
-    let request = ContainerRequest {
+    let stored = body_to_store(body, &document)?;
+    let (definition, warnings) =
+        CreateRequest::read(fields::check_container_create(document)?)?.decode()?;
+    let request = Creation {
         name: requested_name,
-        document: body_to_store(body, &document)?,
-        settings: CreateRequest::read(fields::check_container_create(document)?)?,
+        definition,
+        document: stored,
+        warnings,
         platforms: call.query.all("platform").to_vec(),
         is_limited_to_one_network: call.version.is_before(44),
-        ..ContainerRequest::default()
+        ..Creation::default()
     };
-    let (id, warnings) = create::create(&call, &call.view().await?, request).await?;
+    let (id, warnings) = create::submit(&call, &call.view().await?, request).await?;
     Ok(created(id.to_string(), &json!({"Id": id.to_string(), "Warnings": warnings})))
 }
 

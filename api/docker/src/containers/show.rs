@@ -102,6 +102,7 @@ fn mounts(view: &View, filter: &str, vm: &ContainerVm) -> bool {
     let named = view.fleet.volume_named(view.endpoint, filter).map(|volume| volume.id);
     vm.spec.mounts().any(|mount| match mount {
         Mount::Own(path) => path == filter,
+        Mount::Unknown(_) => false,
         Mount::Volume(mount) => mount.path == filter || Some(mount.volume) == named,
         Mount::Copy(copy) => copy.path == filter || copy.source == filter,
         Mount::Device(_) | Mount::Secret(_) => false,

@@ -5,15 +5,13 @@ use super::reservation;
 use crate::containers::mounting::{ImageVolumes, MountPlan};
 use crate::networks::attaching;
 use crate::outcome::{self, CreateOutcome};
-use crate::translate::container::request::CreateRequest;
-use crate::translate::container::spec::{self, DiskSize, PlacementScope};
+use crate::translate::container::spec::{self, PlacementScope, Resolved};
 use crate::translate::image::platform;
 use crate::translate::name;
 use crate::volumes::{place, sharing};
 use crate::{Context, OperationError, View};
 use berth_model::command::{CommandBody, NewContainer};
-use berth_model::container::NetworkMode;
-use berth_model::network::Trust;
+use berth_model::container::definition::ContainerDefinition;
 use berth_model::view::bounds::ARGUMENT_MAX;
 use berth_model::{ContainerId, Demand, Image, Rejection, ReservationId};
 use berth_model::{Extension, Setting};
@@ -31,24 +29,24 @@ const NAMES_MAX: u32 = 5;
 
 /// A request for a new container.
 #[derive(Default)]
-pub struct ContainerRequest {
+pub struct Creation {
     /// A valid name. Generated if `None`.
     pub name: Option<String>,
-    pub settings: CreateRequest,
-    /// The settings as JSON, which the container stores for `docker inspect`.
+    pub definition: ContainerDefinition,
+    /// The text that the container stores for `docker inspect`.
     pub document: String,
+    /// Warnings from the conversion to the definition.
+    pub warnings: Vec<String>,
     /// The platforms that the image must match.
     pub platforms: Vec<String>,
     /// Refuse more than one network, as Docker Engine does before API 1.44.
     pub is_limited_to_one_network: bool,
-    /// Attach only to `bridge`, with this trust level instead of that network's.
-    pub bridge_trust: Option<Trust>,
     pub image_volumes: ImageVolumes,
-    /// Replaces the resources in `settings`, and the effect of the label `berth.reservation`.
+    /// Replaces the demand that follows from the definition and its label `berth.reservation`.
     pub placement: Option<ExplicitPlacement>,
 }
 
-/// A complete demand, which Docker's notation cannot express.
+/// A demand whose hosts, clusters and datastores are resolved.
 pub struct ExplicitPlacement {
     pub demand: Demand,
     /// Whether the demand's cluster is only the endpoint's default, which volumes can override.
@@ -67,12 +65,12 @@ pub struct PlannedContainer {
 }
 
 /// Creates a container, and returns its id with warnings for the client.
-pub async fn create(
+pub async fn submit(
     context: &Context,
     view: &View,
-    request: ContainerRequest,
+    request: Creation,
 ) -> Result<(ContainerId, Vec<String>), OperationError> {
-    let mut planned = plan(context, view, request).await?;
+    let mut planned = resolve(context, view, request).await?;
     let (id, index) = (planned.new.id, planned.commit(context, view).await?);
     if let Err(error) = await_placement(context, view, id, index).await {
         planned.mounts.roll_back(context, view).await;
@@ -87,51 +85,53 @@ pub async fn create(
 }
 
 /// Checks a request and resolves the names in it.
-pub async fn plan(
+pub async fn resolve(
     context: &Context,
     view: &View,
-    request: ContainerRequest,
+    request: Creation,
 ) -> Result<PlannedContainer, OperationError> {
-    let settings = &request.settings;
-    let mut options = settings.options()?;
-    let reference = settings.image.as_deref().unwrap_or_default();
+    let definition = request.definition;
+    let confinement = spec::check(&definition)?;
+    let (reference, is_privileged) = (&definition.image, definition.confinement.privileged);
     if reference.is_empty() {
         return Err(OperationError::bad("no image specified"));
     }
-    if settings.is_privileged() && !context.is_internal {
+    if is_privileged && !context.is_internal {
         check_privileged(view)?;
     }
     let image = view.image(reference)?;
     platform::check_stored(&request.platforms, reference)?;
-    if options.network != Some(NetworkMode::None) {
-        let network = match request.bridge_trust {
-            Some(trust) => attaching::plan_restricted(view, settings, image, trust),
-            None => attaching::plan(view, settings, image, request.is_limited_to_one_network),
-        };
-        options.network = Some(network.map_err(OperationError::into_dependency)?);
-    }
-    let mounts = MountPlan::plan(context, view, settings, image, request.image_volumes).await;
+    let network =
+        attaching::resolve(view, &definition.network, image, request.is_limited_to_one_network);
+    let network = network.map_err(OperationError::into_dependency)?;
+    let mounts = MountPlan::resolve(context, view, &definition, image, request.image_volumes).await;
     let mut mounts = mounts.map_err(OperationError::into_dependency)?;
-    let labelled = mounts.mount_labelled_secrets(view, &options.labels);
+    let labelled = mounts.mount_labelled_secrets(view, &definition.labels);
     labelled.map_err(OperationError::into_dependency)?;
-    options.volumes = mounts.texts();
 
     let id = ContainerId::from_bytes(context.new_id("container id"));
     let endpoint = view.fleet.endpoint(view.endpoint);
     let mut defaults = endpoint.map(|endpoint| endpoint.defaults.clone()).unwrap_or_default();
     let (mut labels, mut reserved) = (BTreeMap::new(), None);
-    if let Some(ExplicitPlacement { demand, .. }) = &request.placement {
-        (options.cpu, options.memory) = (Some(demand.cpu), Some(demand.memory));
-        (options.disk, labels) = (Some(DiskSize(demand.disk)), options.labels.clone());
+    if request.placement.is_some() {
+        labels = definition.labels.clone();
     } else {
-        reserved = reservation::of_labels(view, &options.labels)?;
+        reserved = reservation::of_labels(view, &definition.labels)?;
         reserved.inspect(|reserved| reservation::set_defaults(reserved, &mut defaults));
     }
-    let has_memory = options.memory.is_some();
-    let cluster = mounts.cluster(view, &options.labels, reserved.is_none())?;
+    let has_memory = definition.resources.memory.is_some();
+    let cluster = mounts.cluster(view, &definition.labels, reserved.is_none())?;
     let within = PlacementScope { cluster, ..PlacementScope::default() };
-    let merged = spec::merge(id, options, image, reference, &defaults, within, request.document)?;
-    let (mut spec, mut warnings) = (merged.spec, merged.warnings);
+    let resolved = Resolved {
+        id,
+        confinement,
+        network,
+        mounts: mounts.all().cloned().collect(),
+        within,
+        document: request.document,
+    };
+    let merged = spec::build(definition, resolved, image, &defaults)?;
+    let (mut spec, mut warnings) = (merged.spec, [request.warnings, merged.warnings].concat());
     let mut words = spec.environment.iter().chain(&spec.entrypoint).chain(&spec.command);
     if words.any(|word| word.len() > ARGUMENT_MAX as usize) {
         return Err(OperationError::bad(
@@ -155,7 +155,7 @@ pub async fn plan(
     spec.limit_disks(Default::default());
     let new =
         NewContainer { id, name: request.name.unwrap_or_default(), spec, labels, reservation };
-    let extension = settings.is_privileged().then_some(Setting::Privileged).into_iter().collect();
+    let extension = is_privileged.then_some(Setting::Privileged).into_iter().collect();
     warnings.extend(mounts.restore_warning(view));
     Ok(PlannedContainer { new, warnings, image: image.clone(), mounts, extension })
 }
@@ -308,3 +308,6 @@ async fn await_placement(
     }
     Err(error)
 }
+
+#[doc(hidden)]
+pub use crate::compat::definition::in_create::*;

@@ -11,7 +11,6 @@
 //! remain, as with Docker Engine.
 
 use crate::containers::files::binds;
-use crate::translate::container::request::CreateRequest;
 use crate::translate::container::{devices, secret_labels};
 use crate::translate::volume::mounts::{self, VolumeMountRequest};
 use crate::translate::volume::{VolumeSettings, bind, check_driver};
@@ -21,6 +20,7 @@ use crate::volumes::{place, remove_unused};
 use crate::{Context, OperationError, View};
 use berth_model::Record;
 use berth_model::container::NetworkMode;
+use berth_model::container::definition::ContainerDefinition;
 use berth_model::recovery::Hold;
 use berth_model::secret::{SecretKind, SecretMount};
 use berth_model::shared_volume::has_shared_option;
@@ -73,14 +73,14 @@ impl MountPlan {
         ))
     }
 
-    pub async fn plan(
+    pub(crate) async fn resolve(
         context: &Context,
         view: &View,
-        request: &CreateRequest,
+        definition: &ContainerDefinition,
         image: &Image,
         image_volumes: ImageVolumes,
     ) -> Result<MountPlan, OperationError> {
-        let requested = mounts::read(request)?;
+        let requested = mounts::resolve(definition.storage.clone())?;
         let mounts = binds::resolve(context, view, &requested.binds).await?;
         let mut planned = MountPlan { mounts, ..MountPlan::default() };
         for (path, mount_request) in requested.volumes {
@@ -112,7 +112,7 @@ impl MountPlan {
         let knows_volumes = view.fleet.feature_level() >= FeatureLevel::VOLUMES;
         let has_store =
             image_volumes == ImageVolumes::Anonymous && create::any_default_store(view).is_some();
-        let driver = request.host_config.as_ref().and_then(|host| host.volume_driver.as_deref());
+        let driver = definition.storage.driver.as_deref();
         let by_client = requested.declared.into_iter().map(|path| (path, knows_volumes));
         let by_image = image.config.volumes.iter().map(|path| (mounts::clean(path), has_store));
         for (path, in_store) in by_client.chain(by_image) {
@@ -127,10 +127,10 @@ impl MountPlan {
                 planned.mounts.insert(path.clone(), Mount::Own(path));
             }
         }
-        let devices = request.host_config.as_ref().map(devices::read).transpose()?;
-        planned.devices = devices.into_iter().flatten().map(Mount::Device).collect();
+        let devices = devices::resolve(&definition.confinement)?;
+        planned.devices = devices.into_iter().map(Mount::Device).collect();
         if view.fleet.feature_level() < FeatureLevel::DEVICES_AND_SUBPATHS
-            && (request.is_privileged() || planned.all().any(Mount::is_device_or_subpath))
+            && (definition.confinement.privileged || planned.all().any(Mount::is_device_or_subpath))
         {
             let text = "devices and volume-subpath need all schedulers to run this release; \
                         finish the upgrade";
@@ -257,6 +257,10 @@ impl MountPlan {
                     self.mounts.insert(copy.path.clone(), Mount::Copy(copy));
                     continue;
                 }
+                Mount::Unknown(_) => {
+                    let text = format!("container {name} has a mount that cannot be read");
+                    return Err(OperationError::conflict(text));
+                }
                 Mount::Own(path) => {
                     return Err(OperationError::bad(format!(
                         "container {name} stores {path} in its delta disk, which other containers \
@@ -301,7 +305,11 @@ impl MountPlan {
             // Ignore shared volumes: they are reachable from every cluster, so they do not tie the
             // container to a cluster.
             Mount::Volume(mount) => fleet.volume(mount.volume).filter(|it| !it.is_shared()),
-            Mount::Own(_) | Mount::Device(_) | Mount::Copy(_) | Mount::Secret(_) => None,
+            Mount::Own(_)
+            | Mount::Unknown(_)
+            | Mount::Device(_)
+            | Mount::Copy(_)
+            | Mount::Secret(_) => None,
         });
         let fixed = existing.filter(|volume| !relocation::is_movable(fleet, volume));
         let is_reached = |datastore| fleet.clusters_at(datastore).any(|id| id == default);
@@ -320,7 +328,7 @@ impl MountPlan {
         self.all().map(Mount::text).collect()
     }
 
-    fn all(&self) -> impl Iterator<Item = &Mount> {
+    pub(super) fn all(&self) -> impl Iterator<Item = &Mount> {
         self.mounts.values().chain(&self.devices)
     }
 

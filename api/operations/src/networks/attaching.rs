@@ -2,8 +2,8 @@
 //! default.
 //!
 //! ```text
-//!  nic::requested_networks, ports::read ─► does each network exist? ─► NICs without addresses
-//!                                             └─ only `bridge` is missing ─► CreateNetwork
+//!  NetworkDefinition ─► does each network exist? ─► NICs without addresses
+//!                          └─ only `bridge` is missing ─► CreateNetwork
 //!  then CreateContainer allocates the addresses
 //! ```
 //!
@@ -11,12 +11,12 @@
 //! network of that release, and all other network options are refused.
 
 use super::OLDER_HOSTS;
-use crate::translate::container::request::CreateRequest;
-use crate::translate::network::nic::{self, NicOptions};
+use crate::translate::network::nic::NicOptions;
 use crate::translate::network::{self, host_gateway, ports};
 use crate::{Context, OperationError, View};
 use berth_model::command::CommandBody;
 use berth_model::container::NetworkMode;
+use berth_model::container::definition::{NetworkDefinition, NicSelection};
 use berth_model::network::{DEFAULT_NETWORK, LinkTarget};
 use berth_model::network::{Rates, Trust};
 use berth_model::{
@@ -25,15 +25,19 @@ use berth_model::{
 use berth_scheduler::SubmitError;
 use std::net::Ipv4Addr;
 
-/// Plans the NICs and published ports of a new container whose network mode is not `none`.
-pub fn plan(
+/// Plans the NICs and published ports of a new container.
+pub(crate) fn resolve(
     view: &View,
-    request: &CreateRequest,
+    network: &NetworkDefinition,
     image: &Image,
     is_limited_to_one: bool,
 ) -> Result<NetworkMode, OperationError> {
-    let requested = nic::requested_networks(request)?;
-    let ports = ports::read(request, &image.config.exposed_ports)?;
+    let ports = ports::resolve(network, &image.config.exposed_ports)?;
+    let requested = match &network.nics {
+        NicSelection::None => return Ok(NetworkMode::None),
+        NicSelection::Restricted(trust) => return restricted(view, ports, *trust),
+        NicSelection::Networks(all) => all.clone(),
+    };
     if !view.fleet.knows_networks() {
         return plan_without_network_support(&requested, &ports);
     }
@@ -52,15 +56,13 @@ pub fn plan(
     Ok(NetworkMode::Attached(Box::new(attachments)))
 }
 
-/// Like [`plan`], but attaches the container only to `bridge`, with its own trust level. QEMU's
+/// Attaches the container only to `bridge`, with its own trust level. QEMU's
 /// user-mode network is avoided, because it would let the VM reach everything that its host reaches.
-pub fn plan_restricted(
+fn restricted(
     view: &View,
-    request: &CreateRequest,
-    image: &Image,
+    ports: Vec<PublishedPort>,
     trust: Trust,
 ) -> Result<NetworkMode, OperationError> {
-    let ports = ports::read(request, &image.config.exposed_ports)?;
     if !view.fleet.knows_networks() {
         return plan_without_network_support(&[], &ports);
     }
@@ -247,3 +249,6 @@ pub async fn create_default(context: &Context, view: &View) -> Result<(), Operat
         Err(error) => Err(error.into()),
     }
 }
+
+#[doc(hidden)]
+pub use crate::compat::definition::in_attaching::*;

@@ -5,10 +5,11 @@
 
 use super::{check_supported, tasks, volumes};
 use crate::images::pull::{self, PullEvent};
+use crate::translate::container::spec;
 use crate::translate::image::reference::{self, Reference};
 use crate::translate::name;
 use crate::translate::service::request::ServiceRequest;
-use crate::translate::service::sample::{sample_task, settings};
+use crate::translate::service::sample::{decode, sample_task};
 use crate::translate::service::{Draft, EndpointObjects};
 use crate::{Context, ErrorKind, OperationError, View, networks};
 use berth_model::image::registry::Credentials;
@@ -48,7 +49,9 @@ pub(super) async fn plan(
         return Ok(planned(id, draft, false));
     }
     // Find the errors that need no image before a pull, which may take long.
-    settings(&draft.spec.template, sample_task(id, &draft.spec.name, 1, 0))?.options()?;
+    spec::check(
+        &decode(&draft.spec.template, sample_task(id, &draft.spec.name, 1, 0))?.definition,
+    )?;
     let reference = draft.spec.template.image_reference.clone();
     let image = match (find_image(view, &reference, old)?, credentials) {
         (Some(image), _) => image,

@@ -2,12 +2,11 @@
 //!
 //! Tasks that do not differ share one planned container and one command.
 
-use crate::containers::create::{self, ContainerRequest, PlannedContainer};
+use crate::containers::create::{self, Creation, PlannedContainer};
 use crate::containers::run;
 use crate::outcome;
-use crate::translate::container::request::CreateRequest;
-use crate::translate::fields;
-use crate::translate::service::placeholders::{self, TaskNames};
+use crate::translate::service::placeholders::TaskNames;
+use crate::translate::service::sample::{TaskDefinition, decode};
 use crate::{Context, OperationError, Target, View};
 use berth_model::command::CommandBody;
 use berth_model::endpoint_policy::CLUSTER_LABEL;
@@ -40,13 +39,9 @@ pub async fn plan(
     template: &Template,
     names: TaskNames<'_>,
 ) -> Result<(PlannedContainer, bool), OperationError> {
-    let unreadable = |_| OperationError::internal("the service's template is not JSON");
-    let mut body = serde_json::from_str(&template.request).map_err(unreadable)?;
-    let is_specific = placeholders::expand(&mut body, names)?;
-    let document = body.to_string();
-    let settings = CreateRequest::read(fields::check_container_create(body)?)?;
-    let request = ContainerRequest { settings, document, ..ContainerRequest::default() };
-    let mut planned = create::plan(context, view, request).await?;
+    let TaskDefinition { definition, warnings, document, is_specific } = decode(template, names)?;
+    let request = Creation { definition, document, warnings, ..Creation::default() };
+    let mut planned = create::resolve(context, view, request).await?;
     let (id, spec) = (planned.new.id, &mut planned.new.spec);
     if planned.new.reservation.is_some() {
         return Err(OperationError::bad(

@@ -2,7 +2,7 @@
 //! time, unless it is shared or no task writes it.
 
 use crate::translate::service::Draft;
-use crate::translate::service::sample::{sample_task, settings};
+use crate::translate::service::sample::{decode, sample_task};
 use crate::translate::volume::mounts::{self, VolumeMountRequest};
 use crate::translate::volume::{VolumeSettings, bind};
 use crate::volumes::create::any_default_store;
@@ -23,7 +23,7 @@ pub(super) fn limit_writers(
     let spec = &mut draft.spec;
     let volumes_of = |slot: u32, number: u8| -> Result<_, OperationError> {
         let names = sample_task(id, &spec.name, slot, number);
-        Ok(mounts::read(&settings(&spec.template, names)?)?.volumes)
+        Ok(mounts::resolve(decode(&spec.template, names)?.definition.storage)?.volumes)
     };
     let (own, successor, neighbour) = (volumes_of(1, 0)?, volumes_of(1, 1)?, volumes_of(2, 2)?);
     for (path, mount) in &own {

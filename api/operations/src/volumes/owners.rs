@@ -30,18 +30,22 @@ pub struct VolumeOwners<'a> {
     fleet: &'a Fleet,
     /// The volume names in the specs of services, for [`ANY_SLOT`].
     named: Vec<(&'a Service, &'a ServiceSpec, String)>,
+    /// Whether a spec cannot be read, and so may name any volume.
+    has_unreadable: bool,
 }
 
 impl<'a> VolumeOwners<'a> {
     pub fn of(fleet: &'a Fleet, endpoint: EndpointId) -> VolumeOwners<'a> {
-        let mut named = Vec::new();
+        let (mut named, mut has_unreadable) = (Vec::new(), false);
         for service in fleet.services_of(endpoint) {
             for spec in service.specs() {
-                let mounts = mounts_of(service.id, spec, ANY_SLOT).volumes.into_values();
+                let mounts = mounts_of(service.id, spec, ANY_SLOT);
+                has_unreadable |= mounts.is_err();
+                let mounts = mounts.into_iter().flat_map(|it| it.volumes.into_values());
                 named.extend(mounts.filter_map(|it| Some((service, &**spec, it.volume.name?))));
             }
         }
-        VolumeOwners { fleet, named }
+        VolumeOwners { fleet, named, has_unreadable }
     }
 
     pub fn is_used(&self, volume: &Volume) -> bool {
@@ -75,7 +79,8 @@ impl<'a> VolumeOwners<'a> {
         if !containers.is_empty() {
             return Some(Owner::Containers(containers));
         }
-        let mut has_absent = volume.holds_pushed_files()
+        let mut has_absent = self.has_unreadable
+            || volume.holds_pushed_files()
             || volume.is_of_pod()
             || self.fleet.may_have_unknown_user(volume);
         for (service, spec, name) in &self.named {

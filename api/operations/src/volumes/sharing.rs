@@ -93,7 +93,11 @@ pub fn second_writer_warnings(fleet: &Fleet, vm: &ContainerVm) -> Vec<String> {
 fn written(vm: &ContainerVm) -> impl Iterator<Item = VolumeMount> {
     vm.spec.mounts().filter_map(|mount| match mount {
         Mount::Volume(mount) => (!mount.read_only).then_some(mount),
-        Mount::Own(_) | Mount::Device(_) | Mount::Copy(_) | Mount::Secret(_) => None,
+        Mount::Own(_)
+        | Mount::Unknown(_)
+        | Mount::Device(_)
+        | Mount::Copy(_)
+        | Mount::Secret(_) => None,
     })
 }
 

@@ -1,7 +1,7 @@
 //! Changes to an existing container VM: limits, name, networks, pause and signals.
 
 use super::selected::{Selected, respond};
-use super::{ONE, container, settings};
+use super::{ONE, container};
 use crate::api::newest;
 use crate::call::Call;
 use crate::errors::{OPERATION_PROBLEMS, Problem, ProblemKind};
@@ -15,7 +15,6 @@ use berth_api_operations::access::RequiredAccess;
 use berth_api_operations::containers::change;
 use berth_api_operations::networks::connect;
 use berth_api_operations::translate::container::{confinement, signal, update};
-use berth_api_operations::translate::network::nic::EndpointRequest;
 use berth_model::Access;
 use berth_model::command::ContainerUpdate;
 use berth_model::view::{
@@ -228,8 +227,7 @@ async fn send_signal(call: Call) -> Result<HttpResponse, Problem> {
 }
 
 async fn attach(call: Call) -> Result<HttpResponse, Problem> {
-    let nic = settings::nic(&call.body_or_default::<NicRequest>()?);
-    let options = settings::parse::<EndpointRequest>(nic)?.validate()?;
+    let options = super::definition::nic(&call.body_or_default::<NicRequest>()?)?;
     let Selected { context, view, id, .. } = Selected::own(&call).await?;
     lookup::require_endpoint(view.endpoint, "network")?;
     let network = view.network(call.path("network")).map_err(|error| call.problem(error))?;

@@ -1,8 +1,8 @@
 //! Creates a container VM, or answers where it would be placed.
 
+use super::definition;
 use super::lifecycle::{WaitOutcome, await_placement, run_new};
 use super::selected::respond;
-use super::settings;
 use crate::api::{Api, in_background};
 use crate::call::Call;
 use crate::errors::{Problem, ProblemKind};
@@ -11,10 +11,10 @@ use crate::revision::revision;
 use crate::{images, lookup, resolve, show};
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
-use berth_api_operations::containers::create::{self, ContainerRequest};
+use berth_api_operations::containers::create::{self, Creation};
 use berth_api_operations::containers::mounting::ImageVolumes;
 use berth_api_operations::images::pull;
-use berth_api_operations::translate::container::request::{CommandWords, CreateRequest};
+use berth_api_operations::translate::container::document;
 use berth_api_operations::translate::name;
 use berth_api_operations::{Context, View};
 use berth_model::command::NewContainer;
@@ -53,7 +53,7 @@ pub async fn create(call: Call) -> Result<HttpResponse, Problem> {
     }
     lookup::image(&view.fleet, owner, &image)?;
     let mut planned =
-        create::plan(&context, &view, request).await.map_err(|error| call.problem(error))?;
+        create::resolve(&context, &view, request).await.map_err(|error| call.problem(error))?;
     if call.flag("dry_run") {
         return Ok(HttpResponse::Ok().json(trial(api, &context, &view, planned.new).await?));
     }
@@ -121,17 +121,25 @@ fn request(
     call: &Call,
     write: &WriteRequest,
     view: &View,
-    options: ContainerVmOptions,
-) -> Result<ContainerRequest, Problem> {
+    mut options: ContainerVmOptions,
+) -> Result<Creation, Problem> {
     check_volumes(view, &options)?;
-    let document = settings::document(&options)?;
-    let text = if document.as_object().is_some_and(|it| it.is_empty()) {
-        String::new()
-    } else {
-        document.to_string()
-    };
-    let labels = options.base.labels.iter().map(|(name, value)| name.len() + value.len());
-    if call.body.len() + text.len() + labels.sum::<usize>() > CREATE_BYTES_MAX {
+    let base = &mut options.base;
+    let label_bytes: usize = base.labels.iter().map(|(name, value)| name.len() + value.len()).sum();
+    if let Some(ha) = &options.ha {
+        definition::add_ha_labels(ha, &mut base.labels)?;
+    }
+    let placement = resolve::container_vm(
+        &call.caller,
+        (&*view.fleet, view.endpoint),
+        std::mem::take(&mut base.demand),
+        base.reservation.as_deref(),
+        &mut base.labels,
+    )?;
+    let name = base.name.take();
+    let definition = definition::of(options, &placement.demand)?;
+    let document = document::of(&definition);
+    if call.body.len() + document.len() + label_bytes > CREATE_BYTES_MAX {
         let detail = format!(
             "environment, arguments and other settings together exceed the limit of {} KiB; pass \
              large values in a file or a volume",
@@ -139,51 +147,17 @@ fn request(
         );
         return Err(Problem::new(ProblemKind::TooLarge, detail));
     }
-    let is_attached =
-        !options.networks.is_empty() || options.base.network == Some(NetworkKind::Attached);
-    let trust = if options.publish_all || !options.ports.is_empty() {
-        Trust::Published
-    } else {
-        Trust::Outbound
-    };
-    let mut base = options.base;
-    if let Some(ha) = &options.ha {
-        settings::add_ha_labels(ha, &mut base.labels)?;
-    }
-    let scope = (&*view.fleet, view.endpoint);
-    let placement = resolve::container_vm(
-        &call.caller,
-        scope,
-        base.demand,
-        base.reservation.as_deref(),
-        &mut base.labels,
-    )?;
-    let mut settings = CreateRequest {
-        image: Some(base.image),
-        entrypoint: base.entrypoint.map(CommandWords),
-        cmd: Some(CommandWords(base.command)),
-        env: Some(base.environment),
-        user: base.user,
-        working_dir: base.working_directory,
-        hostname: base.hostname,
-        stop_signal: base.stop_signal,
-        stop_timeout: base.stop_timeout_seconds.map(i64::from),
-        labels: Some(base.labels),
-        ..settings::parse(document)?
-    };
-    settings.host_config.get_or_insert_default().auto_remove = Some(base.auto_remove);
     // Derive a generated name from the idempotency key, so that a retry generates it again.
     let seed =
         write.derive("container id")[..8].iter().fold(0, |seed, byte| seed << 8 | u64::from(*byte));
-    let name = base.name.as_deref().map(name::checked).transpose()?;
-    Ok(ContainerRequest {
+    let name = name.as_deref().map(name::checked).transpose()?;
+    Ok(Creation {
         name: Some(name.map_or_else(|| name::generate(seed, 1), str::to_owned)),
-        settings,
-        document: text,
-        bridge_trust: (!is_attached).then_some(trust),
+        definition,
+        document,
         image_volumes: ImageVolumes::OnDeltaDisk,
         placement: Some(placement),
-        ..ContainerRequest::default()
+        ..Creation::default()
     })
 }
 

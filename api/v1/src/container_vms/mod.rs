@@ -4,6 +4,7 @@ pub mod archive;
 pub mod change;
 pub mod clusters;
 mod create;
+pub mod definition;
 pub mod exec;
 mod lifecycle;
 pub mod logs;
@@ -11,7 +12,6 @@ pub mod observation;
 pub mod pods;
 pub mod reasons;
 mod selected;
-pub mod settings;
 pub mod terminal;
 
 use super::api::newest;

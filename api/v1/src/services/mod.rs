@@ -1,6 +1,7 @@
 //! Services and their tasks. A write returns once the settings are committed, and never waits for
 //! tasks.
 
+mod merge;
 pub mod settings;
 
 use super::api::newest;
@@ -229,7 +230,7 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
     let (request, fleet) = (call.body::<ServiceRequest>()?, reading(&call).await?.fleet);
     let owner = lookup::required_owner(&call.caller, &fleet, request.endpoint.as_deref())?;
     let (context, view) = WriteRequest::read(&call).scope(&call, &fleet, owner);
-    let spec = settings::document(&view, &request.name, &request.settings)?;
+    let spec = settings::document(&view, &request.name, &request.settings, None)?;
     let created = services::create(&context, &view, spec, images::credentials(None)).await;
     let (id, warnings) = created.map_err(|error| call.problem(error))?;
     let response = respond(&call, id, StatusCode::CREATED, warnings)?;
@@ -241,7 +242,7 @@ async fn put(call: Call) -> Result<HttpResponse, Problem> {
     let service = find(&call, &fleet)?;
     let (context, view) = WriteRequest::read(&call).scope(&call, &fleet, service.meta.endpoint);
     let version = expected_version(&call, &fleet, service)?;
-    let spec = settings::document(&view, service.name(), &request)?;
+    let spec = settings::document(&view, service.name(), &request, Some(service))?;
     let updated =
         services::update(&context, &view, service, version, spec, images::credentials(None)).await;
     respond(&call, service.id, StatusCode::OK, updated.map_err(|error| call.problem(error))?)

@@ -1,79 +1,136 @@
-//! Converts the settings of a service to Docker's notation, which the operations take and which
-//! `docker service inspect` shows. `show::service_spec` converts them back.
+//! Converts the settings of a service to the spec that it stores. `show::service_spec` is the way back.
 
-use crate::container_vms::settings::{health_check, mount, without_defaults};
+use super::merge::merge;
+use crate::container_vms::definition::{self, word};
 use crate::errors::Problem;
+use crate::show;
 use berth_api_operations::View;
+use berth_api_operations::translate::container::document;
+use berth_api_operations::translate::service::request::{
+    Amounts, ConfigReference, ContainerSpec, EndpointSpec, FileTarget, Mode, NetworkAttachment,
+    Placement, Port, Preference, Replicated, Resources, RestartPolicy, SecretReference,
+    ServiceRequest, Spread, TaskTemplate, UpdateConfig,
+};
 use berth_api_operations::translate::service::{DRAIN_LABEL, MIN_READY_LABEL};
 use berth_model::secret::SecretKind;
-use berth_model::view::{FileReference, MountKind, RolloutPolicy, ServiceSettings};
-use serde_json::{Value, json};
+use berth_model::service::Service;
+use berth_model::view::{FileReference, MountKind, MountRequest, RolloutPolicy, ServiceSettings};
+use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 
-pub fn document(view: &View, name: &str, settings: &ServiceSettings) -> Result<Value, Problem> {
-    check_volumes(view, settings)?;
-    let networks = settings.networks.iter();
-    let networks: Value =
-        networks.map(|it| json!({"Target": it.network, "Aliases": it.aliases})).collect();
-    let port = settings.ports.iter().map(|it| {
-        let protocol = it.protocol.unwrap_or_default();
-        json!({"TargetPort": it.port, "Protocol": protocol, "PublishedPort": it.host_port})
-    });
-    let ports: Value = port.collect();
-    let spread = settings.spread.iter();
-    let spread: Value = spread.map(|it| json!({"Spread": {"SpreadDescriptor": it}})).collect();
-    let restart = settings.restart.as_ref().map(|it| {
-        json!({
-            "Condition": it.condition.unwrap_or_default(),
-            "Delay": nanoseconds(it.delay_ms),
-            "MaxAttempts": it.max_attempts,
-            "Window": nanoseconds(it.window_ms),
-        })
-    });
-    let nano_cpus = settings.cpu_millis.map(|millis| millis * 1_000_000);
-    let mode = if settings.dns_round_robin { "dnsrr" } else { "vip" };
-    let (labels, container) = (labels(settings)?, container(view, settings)?);
-    Ok(json!({
-        "Name": name,
-        "Labels": labels,
-        "Mode": {"Replicated": {"Replicas": settings.replicas.unwrap_or(1)}},
-        "TaskTemplate": {
-            "ContainerSpec": container,
-            "Resources": {"Limits": {"NanoCPUs": nano_cpus, "MemoryBytes": settings.memory_bytes}},
-            "RestartPolicy": restart,
-            "Placement": {
-                "Constraints": settings.constraints,
-                "Preferences": spread,
-                "MaxReplicas": settings.max_per_host,
-            },
-            "Networks": networks,
-        },
-        "UpdateConfig": settings.update.as_ref().map(policy),
-        "RollbackConfig": settings.rollback.as_ref().map(policy),
-        "EndpointSpec": {"Mode": mode, "Ports": ports},
-    }))
+/// An update keeps the settings of `current` that only the Docker API can express.
+pub fn document(
+    view: &View,
+    name: &str,
+    settings: &ServiceSettings,
+    current: Option<&Service>,
+) -> Result<Value, Problem> {
+    let shown = current.map(|it| show::service_spec(&view.fleet, view.endpoint, &it.spec));
+    check_volumes(view, settings, shown.as_ref().map_or(&[], |it| &it.mounts))?;
+    let wanted = request(view, name, settings)?.document();
+    let Some((current, shown)) = current.zip(shown) else { return Ok(wanted) };
+    let mut stored = ServiceRequest::stored(&current.spec.document);
+    if settings.networks != shown.networks {
+        stored.networks.clear();
+    }
+    Ok(merge(&stored.document(), &request(view, name, &shown)?.document(), &wanted))
 }
 
-fn container(view: &View, settings: &ServiceSettings) -> Result<Value, Problem> {
+fn request(view: &View, name: &str, settings: &ServiceSettings) -> Result<ServiceRequest, Problem> {
+    let networks = settings.networks.iter().map(|it| NetworkAttachment {
+        target: view
+            .network(&it.network)
+            .map_or_else(|_| it.network.clone(), |found| found.id.to_string()),
+        aliases: it.aliases.clone(),
+        driver_opts: BTreeMap::new(),
+    });
+    let ports = settings.ports.iter().map(|it| Port {
+        protocol: word(&it.protocol.unwrap_or_default()),
+        target_port: it.port.into(),
+        published_port: it.host_port.map(u32::from),
+        ..Port::default()
+    });
+    let spread = settings
+        .spread
+        .iter()
+        .map(|it| Preference { spread: Spread { spread_descriptor: it.clone() } });
+    let limits = Amounts {
+        nano_cpus: nanos(settings.cpu_millis),
+        memory_bytes: settings.memory_bytes.map(u64::cast_signed),
+        pids: None,
+    };
+    let mode = if settings.dns_round_robin { "dnsrr" } else { "vip" };
+    Ok(ServiceRequest {
+        name: name.to_owned(),
+        labels: labels(settings)?,
+        task_template: TaskTemplate {
+            container_spec: container(view, settings)?,
+            resources: Some(Resources { limits: Some(limits), reservations: None }),
+            restart_policy: settings.restart.as_ref().map(|it| RestartPolicy {
+                condition: word(&it.condition.unwrap_or_default()),
+                delay: nanos(it.delay_ms),
+                max_attempts: it.max_attempts.map(u64::from),
+                window: nanos(it.window_ms),
+            }),
+            placement: Some(Placement {
+                constraints: settings.constraints.clone(),
+                preferences: spread.collect(),
+                max_replicas: settings.max_per_host.map(u64::from),
+                platforms: Vec::new(),
+            }),
+            networks: networks.collect(),
+            ..TaskTemplate::default()
+        },
+        mode: Mode { replicated: Replicated { replicas: settings.replicas.unwrap_or(1).into() } },
+        update_config: settings.update.as_ref().map(policy),
+        rollback_config: settings.rollback.as_ref().map(policy),
+        networks: Vec::new(),
+        endpoint_spec: Some(EndpointSpec { mode: mode.to_owned(), ports: ports.collect() }),
+    })
+}
+
+fn container(view: &View, settings: &ServiceSettings) -> Result<ContainerSpec, Problem> {
     let mounts = settings.mounts.iter().enumerate().map(|(position, it)| mount(position, it));
-    let mounts = mounts.collect::<Result<Vec<_>, _>>()?;
-    let health = settings.health_check.as_ref().map(health_check).transpose()?;
-    let grace_ms = settings.stop_timeout_seconds.map(|seconds| u64::from(seconds) * 1000);
-    let secrets = files(view, SecretKind::Secret, &settings.secrets)?;
-    let configs = files(view, SecretKind::Config, &settings.configs)?;
-    Ok(without_defaults(json!({
-        "Image": settings.image,
-        "Labels": settings.task_labels,
-        "Command": settings.entrypoint,
-        "Args": settings.command,
-        "Env": settings.environment,
-        "User": settings.user,
-        "StopGracePeriod": nanoseconds(grace_ms),
-        "Mounts": mounts,
-        "Healthcheck": health,
-        "Secrets": secrets,
-        "Configs": configs,
-    })))
+    let health = settings.health_check.as_ref().map(definition::health_check).transpose()?;
+    let secret = |(secret_id, file)| SecretReference {
+        secret_id,
+        file: Some(file),
+        secret_name: String::new(),
+    };
+    let config = |(config_id, file)| ConfigReference {
+        config_id,
+        file: Some(file),
+        config_name: String::new(),
+    };
+    Ok(ContainerSpec {
+        image: settings.image.clone(),
+        labels: settings.task_labels.clone(),
+        command: settings.entrypoint.clone(),
+        args: settings.command.clone(),
+        env: settings.environment.clone(),
+        user: settings.user.clone().unwrap_or_default(),
+        stop_grace_period: nanos(settings.stop_timeout_seconds.map(|it| u64::from(it) * 1000)),
+        mounts: mounts.collect::<Result<_, _>>()?,
+        healthcheck: health.map(Into::into),
+        secrets: files(view, SecretKind::Secret, &settings.secrets)?
+            .into_iter()
+            .map(secret)
+            .collect(),
+        configs: files(view, SecretKind::Config, &settings.configs)?
+            .into_iter()
+            .map(config)
+            .collect(),
+        ..ContainerSpec::default()
+    })
+}
+
+fn mount(position: usize, it: &MountRequest) -> Result<Map<String, Value>, Problem> {
+    let mount = definition::mount(position, it)?;
+    // The options keep their spelling, because the template's ID depends on it.
+    Ok(match it.kind == Some(MountKind::Tmpfs) {
+        true => document::tmpfs_mount(&it.path, it.read_only, it.size_bytes, &it.options),
+        false => document::mount(&mount),
+    })
 }
 
 /// Adds the labels that store settings. Refuses a label that already has another value.
@@ -92,45 +149,47 @@ fn labels(settings: &ServiceSettings) -> Result<BTreeMap<String, String>, Proble
     Ok(labels)
 }
 
-fn files(view: &View, kind: SecretKind, references: &[FileReference]) -> Result<Value, Problem> {
-    let (list, id_field) = match kind {
-        SecretKind::Secret => ("secrets", "SecretID"),
-        SecretKind::Config => ("configs", "ConfigID"),
-    };
-    let file = |(position, it): (usize, &FileReference)| -> Result<Value, Problem> {
+/// Returns the ID and the target of each reference.
+fn files(
+    view: &View,
+    kind: SecretKind,
+    references: &[FileReference],
+) -> Result<Vec<(String, FileTarget)>, Problem> {
+    let list = if kind == SecretKind::Secret { "secrets" } else { "configs" };
+    let file = |(position, it): (usize, &FileReference)| {
         let found = berth_api_operations::secrets::find(view, kind, &it.name).map_err(|error| {
             Problem::of(&view.fleet, error).at(format!("{list}[{position}].name"))
         })?;
         let mode = it.mode.as_deref().and_then(|octal| u32::from_str_radix(octal, 8).ok());
-        let mut reference = json!({"File": {
-            "Name": it.path.as_ref().unwrap_or(&found.name),
-            "UID": it.uid.unwrap_or(0).to_string(),
-            "GID": it.gid.unwrap_or(0).to_string(),
-            "Mode": mode.unwrap_or(0o444),
-        }});
-        reference[id_field] = found.id.to_string().into();
-        Ok(reference)
+        let [uid, gid] = [it.uid, it.gid].map(|id| id.unwrap_or(0).to_string());
+        let name = it.path.as_ref().unwrap_or(&found.name).clone();
+        Ok((found.id.to_string(), FileTarget { name, uid, gid, mode: mode.or(Some(0o444)) }))
     };
     references.iter().enumerate().map(file).collect()
 }
 
-fn policy(policy: &RolloutPolicy) -> Value {
-    json!({
-        "Parallelism": policy.parallelism.unwrap_or(1),
-        "Delay": nanoseconds(policy.delay_ms),
-        "Monitor": nanoseconds(policy.monitor_ms),
-        "MaxFailureRatio": f64::from(policy.max_failure_permille.unwrap_or(0)) / 1000.0,
-        "FailureAction": policy.on_failure.unwrap_or_default(),
-        "Order": policy.order.unwrap_or_default(),
-    })
+fn policy(policy: &RolloutPolicy) -> UpdateConfig {
+    UpdateConfig {
+        parallelism: policy.parallelism.unwrap_or(1).into(),
+        delay: nanos(policy.delay_ms),
+        monitor: nanos(policy.monitor_ms),
+        max_failure_ratio: f64::from(policy.max_failure_permille.unwrap_or(0)) / 1000.0,
+        failure_action: word(&policy.on_failure.unwrap_or_default()),
+        order: word(&policy.order.unwrap_or_default()),
+    }
 }
 
-/// Refuses a mount of a volume that does not exist. A task would create it, so a misspelled name
+/// Refuses a new mount of a volume that does not exist. A task would create it, so a misspelled name
 /// would start a database on an empty disk.
-fn check_volumes(view: &View, settings: &ServiceSettings) -> Result<(), Problem> {
+fn check_volumes(
+    view: &View,
+    settings: &ServiceSettings,
+    current: &[MountRequest],
+) -> Result<(), Problem> {
     for (position, mount) in settings.mounts.iter().enumerate() {
         if let (None | Some(MountKind::Volume), Some(name)) = (mount.kind, &mount.source)
             && !name.contains("{{")
+            && current.iter().all(|it| it.source != mount.source)
             && view.fleet.volume_named(view.endpoint, name).is_none()
         {
             let (at, name) = (format!("mounts[{position}].source"), name.escape_debug());
@@ -142,6 +201,6 @@ fn check_volumes(view: &View, settings: &ServiceSettings) -> Result<(), Problem>
     Ok(())
 }
 
-fn nanoseconds(ms: Option<u64>) -> Option<u64> {
-    ms.map(|ms| ms * 1_000_000)
+fn nanos(millis: Option<u64>) -> Option<i64> {
+    millis.map(|it| it.cast_signed().saturating_mul(1_000_000))
 }

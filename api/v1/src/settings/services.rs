@@ -58,7 +58,7 @@ async fn plan_one(
         return Ok(None);
     }
     let (context, view) = WriteRequest::read(call).scope(call, fleet, owner);
-    let spec = document(&view, &name, &body)?;
+    let spec = document(&view, &name, &body, current)?;
     let planned = services::dry_run(&context, &view, current, spec.clone()).await;
     let planned = planned.map_err(|error| Problem::of(fleet, error))?;
     let key = Key::owned(Kind::Service, &endpoint, &name);

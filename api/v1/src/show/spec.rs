@@ -5,7 +5,7 @@
 
 use super::reservation::demand;
 use berth_api_operations::translate::container::request::{CreateRequest, HostConfig};
-use berth_api_operations::translate::container::{read_request, signal};
+use berth_api_operations::translate::container::{read_request, signal, tmpfs};
 use berth_api_operations::translate::network::host_gateway;
 use berth_api_operations::translate::network::nic::show_mac;
 use berth_model::container::NetworkMode;
@@ -165,7 +165,7 @@ fn mount(
     let mut mount = MountRequest::default();
     mount.path = stored.path().to_owned();
     (mount.kind, mount.source, mount.read_only) = match stored {
-        Mount::Own(_) | Mount::Device(_) | Mount::Secret(_) => return None,
+        Mount::Own(_) | Mount::Unknown(_) | Mount::Device(_) | Mount::Secret(_) => return None,
         Mount::Copy(copy) => (Some(MountKind::Files), Some(copy.source), true),
         Mount::Volume(stored) => {
             let volume = fleet.volume(stored.volume)?;
@@ -190,20 +190,10 @@ fn mount(
 }
 
 fn tmpfs(stored: &TmpfsMount) -> MountRequest {
-    let default = TmpfsMount::new(&stored.path);
-    let flags = [("exec", stored.exec), ("suid", stored.suid), ("dev", stored.devices)];
-    let values = [
-        (stored.mode != default.mode).then(|| format!("mode={:o}", stored.mode)),
-        (stored.owner.0 != 0).then(|| format!("uid={}", stored.owner.0)),
-        (stored.owner.1 != 0).then(|| format!("gid={}", stored.owner.1)),
-        stored.inodes.map(|inodes| format!("nr_inodes={inodes}")),
-    ];
     let mut mount = MountRequest::default();
     (mount.path, mount.kind) = (stored.path.clone(), Some(MountKind::Tmpfs));
     (mount.read_only, mount.size_bytes) = (stored.read_only, stored.size.map(|size| size.0));
-    mount.options =
-        flags.iter().filter(|(_, is_set)| *is_set).map(|(name, _)| (*name).to_owned()).collect();
-    mount.options.extend(values.into_iter().flatten());
+    mount.options = tmpfs::options(stored);
     mount
 }
 

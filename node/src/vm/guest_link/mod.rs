@@ -339,6 +339,9 @@ impl GuestLinkTask {
     /// were requested. An agent without volume support would misread a volume's mount string as a
     /// directory to create. This check also ensures that such an agent is never sent `GrowVolume`.
     fn unsupported_feature(&self, mounts: &[String]) -> Option<&'static str> {
+        if mounts.iter().any(|text| matches!(Mount::read(text), Mount::Unknown(_))) {
+            return Some("this host cannot read one of the container's mounts; upgrade the host");
+        }
         let is_volume = |text: &String| matches!(Mount::read(text), Mount::Volume(_));
         if self.is_older_than(VOLUMES_SINCE) && mounts.iter().any(is_volume) {
             return Some(OLDER_THAN_VOLUMES);

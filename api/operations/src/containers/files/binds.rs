@@ -31,9 +31,12 @@ pub fn of(spec: &ContainerSpec, volume: Option<VolumeId>) -> Vec<Bind> {
             let source = mount.pushed_path().or(is_whole.then_some("/"))?.to_owned();
             Some(Bind { source, writes: !mount.read_only })
         }
-        Mount::Copy(_) | Mount::Volume(_) | Mount::Own(_) | Mount::Device(_) | Mount::Secret(_) => {
-            None
-        }
+        Mount::Copy(_)
+        | Mount::Volume(_)
+        | Mount::Own(_)
+        | Mount::Unknown(_)
+        | Mount::Device(_)
+        | Mount::Secret(_) => None,
     });
     binds.collect()
 }

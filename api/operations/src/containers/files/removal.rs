@@ -44,21 +44,24 @@ pub async fn remove(
 }
 
 /// Returns the paths that a service mounts, or would after a rollback.
-fn sources_of(view: &View, service: &Service) -> BTreeSet<String> {
+fn sources_of(view: &View, service: &Service) -> Result<BTreeSet<String>, OperationError> {
     let slots =
         service.specs().flat_map(|spec| (1..=spec.replicas.max(1)).map(move |slot| (spec, slot)));
     let slots =
         slots.filter(|(spec, slot)| *slot == 1 || spec.template.request.contains(".Task.Slot"));
-    let sources = slots.flat_map(|(spec, slot)| {
-        let mounts = sample::mounts_of(service.id, spec, slot);
+    let mut sources = BTreeSet::new();
+    for (spec, slot) in slots {
+        let mounts = sample::mounts_of(service.id, spec, slot)?;
         let aliases = mounts.volumes.into_values().filter_map(|mount| {
             let known =
                 mount.volume.name.and_then(|name| view.fleet.volume_named(view.endpoint, &name));
             bind::of(known.map_or(&mount.volume.options, |it| &it.options))
         });
-        mounts.binds.into_values().map(|it| it.source).chain(aliases.map(|it| it.source))
-    });
-    sources.collect()
+        sources.extend(
+            mounts.binds.into_values().map(|it| it.source).chain(aliases.map(|it| it.source)),
+        );
+    }
+    Ok(sources)
 }
 
 async fn check_unmounted(
@@ -69,7 +72,9 @@ async fn check_unmounted(
 ) -> Result<(), OperationError> {
     let mounts_of = |spec| binds::of(spec, Some(from.volume)).into_iter().map(|bind| bind.source);
     let services = view.fleet.services_of(view.endpoint);
-    let services: Vec<_> = services.map(|it| (it.name(), sources_of(view, it))).collect();
+    let services: Vec<_> = services
+        .map(|it| sources_of(view, it).map(|all| (it.name(), all)))
+        .collect::<Result<_, _>>()?;
     let of_services = services.iter().flat_map(|(_, sources)| sources).cloned();
     let sources = view.containers().flat_map(|vm| mounts_of(&vm.spec)).chain(of_services);
     let found = binds::follow(cell, from.volume, sources.collect()).await?;

@@ -35,7 +35,11 @@ pub async fn notify(
         // A VM that has the volume's disk runs the push in its own kernel, which raises the events.
         let mounts = vm.spec.mounts().filter_map(|mount| match mount {
             Mount::Volume(mount) => Some(mount),
-            Mount::Copy(_) | Mount::Own(_) | Mount::Device(_) | Mount::Secret(_) => None,
+            Mount::Copy(_)
+            | Mount::Own(_)
+            | Mount::Unknown(_)
+            | Mount::Device(_)
+            | Mount::Secret(_) => None,
         });
         let mounts: Vec<VolumeMount> = mounts
             .filter(|it| it.volume == volume && it.link.is_some_and(|link| link.is_client()))

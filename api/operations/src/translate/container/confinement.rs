@@ -2,11 +2,11 @@
 //! `--ulimit`, `--sysctl` and `--security-opt`.
 
 use super::request::{HostConfig, boolean};
-use super::tmpfs;
 use crate::translate::{Invalid, POD_ADVICE};
 use berth_model::Confinement;
 use berth_model::container::confinement::{Ulimit, UlimitResource};
-use berth_model::guest::Capabilities;
+use berth_model::container::definition::{ConfinementDefinition, DeviceDefinition};
+use berth_model::guest::{Capabilities, TmpfsMount};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ pub struct UlimitRequest {
     pub hard: i64,
 }
 
-pub fn read(host: &HostConfig) -> Result<Confinement, Invalid> {
+pub(crate) fn decode(host: &HostConfig) -> Result<ConfinementDefinition, Invalid> {
     let is_privileged = host.privileged == Some(true);
     let security = security(host.security_opt.as_deref().unwrap_or_default(), is_privileged)?;
     let score = host.oom_score_adj.unwrap_or(0);
@@ -28,39 +28,87 @@ pub fn read(host: &HostConfig) -> Result<Confinement, Invalid> {
         .ok_or_else(|| {
             Invalid::bad(format!("Invalid value {score}, range for oom score adj is [-1000, 1000]"))
         })?;
-    for path in host.masked_paths.iter().chain(&host.readonly_paths).flatten() {
+    // A ulimit of -1 means unlimited.
+    let ulimits = host
+        .ulimits
+        .iter()
+        .flatten()
+        .map(|it| ulimit(&it.name, it.soft.try_into().ok(), it.hard.try_into().ok()));
+    let devices = host.devices.iter().flatten().cloned().map(|it| {
+        DeviceDefinition::new(
+            it.path_on_host.unwrap_or_default(),
+            it.path_in_container,
+            it.cgroup_permissions,
+        )
+    });
+    Ok(ConfinementDefinition {
+        privileged: is_privileged,
+        capabilities_add: host.cap_add.clone().unwrap_or_default(),
+        capabilities_drop: host.cap_drop.clone().unwrap_or_default(),
+        no_new_privileges: security,
+        groups: host.group_add.clone().unwrap_or_default(),
+        ulimits: ulimits.collect::<Result<_, _>>()?,
+        sysctls: sysctls(host)?,
+        oom_score_adjustment,
+        pids_limit: pids_limit(host.pids_limit),
+        cpus: host.cpuset_cpus.clone().unwrap_or_default(),
+        read_only_root: host.readonly_rootfs.unwrap_or(false),
+        masked_paths: host.masked_paths.clone(),
+        read_only_paths: host.readonly_paths.clone(),
+        dns_options: host.dns_options.clone().unwrap_or_default(),
+        init: host.init.unwrap_or(false),
+        devices: devices.collect(),
+        device_rules: host.device_cgroup_rules.clone().unwrap_or_default(),
+    })
+}
+
+/// Leaves out the devices, which a spec has among its mounts.
+pub(crate) fn resolve(
+    definition: ConfinementDefinition,
+    tmpfs: Vec<TmpfsMount>,
+) -> Result<Confinement, Invalid> {
+    let ConfinementDefinition {
+        privileged,
+        capabilities_add,
+        capabilities_drop,
+        no_new_privileges,
+        groups,
+        ulimits,
+        sysctls,
+        oom_score_adjustment,
+        pids_limit,
+        cpus,
+        read_only_root,
+        masked_paths,
+        read_only_paths,
+        dns_options,
+        init,
+        devices: _,
+        device_rules: _,
+    } = definition;
+    for path in masked_paths.iter().chain(&read_only_paths).flatten() {
         if !path.starts_with('/') || path.contains('\0') {
             return Err(Invalid::bad(format!("{path:?} is not an absolute path")));
         }
     }
-    let confinement = Confinement {
-        capabilities: capabilities(
-            host.cap_add.as_deref().unwrap_or_default(),
-            host.cap_drop.as_deref().unwrap_or_default(),
-        )?,
-        no_new_privileges: security,
-        groups: host.group_add.clone().unwrap_or_default(),
-        ulimits: host.ulimits.iter().flatten().map(ulimit).collect::<Result<_, _>>()?,
-        sysctls: sysctls(host)?,
-        oom_score_adjustment,
-        pids_limit: pids_limit(host.pids_limit),
-        cpus: cpus(host.cpuset_cpus.as_deref().unwrap_or_default())?,
-        tmpfs: tmpfs::read(host)?,
-        read_only_root: host.readonly_rootfs.unwrap_or(false),
-        masked_paths: host.masked_paths.clone(),
-        read_only_paths: host.readonly_paths.clone(),
-        dns_options: words("DnsOptions", host.dns_options.clone().unwrap_or_default())?,
-        init: host.init.unwrap_or(false),
-    };
-    if !is_privileged {
-        return Ok(confinement);
-    }
-    // A privileged container has no default paths, but the client's own lists apply.
+    let capabilities = capabilities(&capabilities_add, &capabilities_drop)?;
+    highest_cpu(&cpus)?;
     Ok(Confinement {
-        capabilities: Capabilities::ALL,
-        masked_paths: Some(host.masked_paths.clone().unwrap_or_default()),
-        read_only_paths: Some(host.readonly_paths.clone().unwrap_or_default()),
-        ..confinement
+        capabilities: if privileged { Capabilities::ALL } else { capabilities },
+        no_new_privileges,
+        groups,
+        ulimits,
+        sysctls: checked_sysctls(sysctls)?,
+        oom_score_adjustment,
+        pids_limit,
+        cpus,
+        tmpfs,
+        read_only_root,
+        // A privileged container has no default paths, but the client's own lists apply.
+        masked_paths: masked_paths.or(privileged.then(Vec::new)),
+        read_only_paths: read_only_paths.or(privileged.then(Vec::new)),
+        dns_options: words("DnsOptions", dns_options)?,
+        init,
     })
 }
 
@@ -134,17 +182,16 @@ fn security(options: &[String], is_privileged: bool) -> Result<bool, Invalid> {
     Ok(no_new_privileges)
 }
 
-fn ulimit(request: &UlimitRequest) -> Result<Ulimit, Invalid> {
-    let known = UlimitResource::ALL.iter().find(|(name, _)| *name == request.name);
+/// `None` means unlimited.
+pub fn ulimit(name: &str, soft: Option<u64>, hard: Option<u64>) -> Result<Ulimit, Invalid> {
+    let known = UlimitResource::ALL.iter().find(|(known, _)| *known == name);
     let (_, resource) =
-        known.ok_or_else(|| Invalid::bad(format!("invalid ulimit type: {}", request.name)))?;
-    // A ulimit of -1 means unlimited.
-    let limit = |value: i64| u64::try_from(value).ok();
-    let (soft, hard) = (limit(request.soft), limit(request.hard));
+        known.ok_or_else(|| Invalid::bad(format!("invalid ulimit type: {name}")))?;
     if hard.is_some_and(|hard| soft.is_none_or(|soft| soft > hard)) {
         return Err(Invalid::bad(format!(
             "ulimit soft limit must be less than or equal to hard limit: {} > {}",
-            request.soft, request.hard
+            soft.map_or(-1, i128::from),
+            hard.unwrap_or(0)
         )));
     }
     Ok(Ulimit { resource: *resource, soft, hard })
@@ -167,6 +214,10 @@ fn sysctls(host: &HostConfig) -> Result<BTreeMap<String, String>, Invalid> {
             )));
         }
     }
+    Ok(sysctls)
+}
+
+fn checked_sysctls(sysctls: BTreeMap<String, String>) -> Result<BTreeMap<String, String>, Invalid> {
     for (name, value) in &sysctls {
         let part = |part: &str| {
             !part.is_empty()
@@ -212,6 +263,9 @@ fn words(name: &str, words: Vec<String>) -> Result<Vec<String>, Invalid> {
         None => Ok(words),
     }
 }
+
+#[doc(hidden)]
+pub use crate::compat::definition::in_confinement::*;
 
 #[cfg(test)]
 mod tests {

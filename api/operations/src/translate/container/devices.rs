@@ -4,6 +4,7 @@
 use super::request::HostConfig;
 use crate::translate::Invalid;
 use crate::translate::volume::mounts::clean;
+use berth_model::container::definition::{ConfinementDefinition, DeviceDefinition};
 use berth_model::container::device::{Device, DeviceKind};
 use serde::Deserialize;
 
@@ -35,9 +36,9 @@ pub struct DeviceMapping {
     pub cgroup_permissions: Option<String>,
 }
 
-pub fn read(host: &HostConfig) -> Result<Vec<Device>, Invalid> {
-    let mapped = host.devices.iter().flatten().map(mapped);
-    let rules = host.device_cgroup_rules.iter().flatten().map(|text| {
+pub(crate) fn resolve(confinement: &ConfinementDefinition) -> Result<Vec<Device>, Invalid> {
+    let mapped = confinement.devices.iter().map(mapped);
+    let rules = confinement.device_rules.iter().map(|text| {
         rule(text).ok_or_else(|| {
             Invalid::bad(format!(
                 "invalid device cgroup rule format: {text:?}; write it as \"c 10:200 rwm\""
@@ -52,8 +53,8 @@ pub fn read(host: &HostConfig) -> Result<Vec<Device>, Invalid> {
     Ok(devices)
 }
 
-fn mapped(mapping: &DeviceMapping) -> Result<Device, Invalid> {
-    let source = mapping.path_on_host.as_deref().unwrap_or_default();
+fn mapped(device: &DeviceDefinition) -> Result<Device, Invalid> {
+    let DeviceDefinition { source, path: target, permissions: mode } = device;
     let (kind, major, minor) = find(&clean(source)).ok_or_else(|| {
         let known: Vec<&str> = GUEST_DEVICES.iter().map(|(path, ..)| *path).collect();
         Invalid::bad(format!(
@@ -62,13 +63,9 @@ fn mapped(mapping: &DeviceMapping) -> Result<Device, Invalid> {
             known.join(", ")
         ))
     })?;
-    let target = mapping.path_in_container.as_deref().filter(|path| !path.is_empty());
-    let target = target.unwrap_or(source);
     if !target.starts_with('/') || clean(target) == "/" || target.contains('\0') {
         return Err(Invalid::bad(format!("device path {target:?} is not an absolute path")));
     }
-    let mode = mapping.cgroup_permissions.as_deref().filter(|mode| !mode.is_empty());
-    let mode = mode.unwrap_or("rwm");
     let access = access(mode).ok_or_else(|| {
         Invalid::bad(format!("invalid device mode {mode:?}; use the letters r, w and m"))
     })?;
@@ -107,6 +104,9 @@ fn access(mode: &str) -> Option<u8> {
     });
     bits.filter(|bits| *bits != 0)
 }
+
+#[doc(hidden)]
+pub use crate::compat::definition::in_devices::*;
 
 #[cfg(test)]
 mod tests {

@@ -1,9 +1,11 @@
 //! Health checks: merges the client's settings over the image's, and renders a container's health.
 
 use crate::translate::{Invalid, time};
+use berth_model::container::definition::{HealthDefinition, HealthTest};
 use berth_model::container::health::{HealthCheck, HealthReport};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
+use std::time::Duration;
 
 /// A health check as request bodies and images specify it. Times are in nanoseconds, and 0 means
 /// unset.
@@ -36,7 +38,51 @@ fn or_zero<'de, D: Deserializer<'de>>(deserializer: D) -> Result<i64, D::Error> 
 
 const MS: i64 = 1_000_000;
 
+impl From<HealthDefinition> for HealthcheckRequest {
+    fn from(health: HealthDefinition) -> Self {
+        let HealthDefinition { test, interval, timeout, start_period, start_interval, retries } =
+            health;
+        let of_kind =
+            |kind: &str, words: Vec<String>| Some([vec![kind.to_owned()], words].concat());
+        let test = match test {
+            HealthTest::Inherited => None,
+            HealthTest::Disabled => of_kind("NONE", Vec::new()),
+            HealthTest::Command(words) => of_kind("CMD", words),
+            HealthTest::Shell(words) => of_kind("CMD-SHELL", words),
+        };
+        let [interval, timeout, start_period, start_interval] =
+            [interval, timeout, start_period, start_interval]
+                .map(|it| i64::try_from(it.as_nanos()).unwrap_or(i64::MAX));
+        Self { test, interval, timeout, start_period, start_interval, retries: retries.into() }
+    }
+}
+
 impl HealthcheckRequest {
+    pub(crate) fn decode(&self) -> Result<HealthDefinition, Invalid> {
+        self.validate()?;
+        let time = |ns: i64| Duration::from_nanos(ns.unsigned_abs());
+        Ok(HealthDefinition {
+            test: match self.test.as_deref().unwrap_or_default() {
+                [] => HealthTest::Inherited,
+                [kind, words @ ..] if kind == "CMD" => HealthTest::Command(words.to_vec()),
+                [kind, words @ ..] if kind == "CMD-SHELL" => HealthTest::Shell(words.to_vec()),
+                _ => HealthTest::Disabled,
+            },
+            interval: time(self.interval),
+            timeout: time(self.timeout),
+            start_period: time(self.start_period),
+            start_interval: time(self.start_interval),
+            retries: u32::try_from(self.retries).unwrap_or(u32::MAX),
+        })
+    }
+
+    pub(crate) fn warning(&self) -> Option<String> {
+        let kind = self.unknown_kind()?;
+        Some(format!(
+            "Unknown healthcheck type '{kind}' (expected 'CMD'): the container has no health check"
+        ))
+    }
+
     /// Fills the fields that the client left unset from the image's health check.
     pub fn over(self, image: Option<HealthcheckRequest>) -> HealthcheckRequest {
         let image = image.unwrap_or_default();

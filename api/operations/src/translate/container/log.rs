@@ -2,6 +2,7 @@
 
 use super::request::{boolean, size};
 use crate::translate::{Invalid, POD_ADVICE};
+use berth_model::container::definition::LogDefinition;
 use berth_model::container::log_driver::{LogDriver, Syslog, SyslogFormat, SyslogServer};
 use berth_model::{Bytes, ContainerId};
 use serde::Deserialize;
@@ -50,9 +51,15 @@ const LOCAL_DEFAULTS: (Option<Bytes>, u64) = (Some(Bytes::mib(20)), 5);
 /// Unsupported options of the file drivers, which add attributes to the log.
 const UNSUPPORTED_FILE_OPTIONS: [&str; 5] = ["env", "env-regex", "labels", "labels-regex", "tag"];
 
-pub fn read(request: &LogConfigRequest, id: ContainerId) -> Result<LogDriver, Invalid> {
-    let mut options = request.config.clone().unwrap_or_default();
-    let kind = request.kind.as_deref().unwrap_or_default();
+impl From<LogConfigRequest> for LogDefinition {
+    fn from(LogConfigRequest { kind, config }: LogConfigRequest) -> Self {
+        Self { driver: kind.unwrap_or_default(), options: config.unwrap_or_default() }
+    }
+}
+
+pub(crate) fn resolve(log: LogDefinition, id: ContainerId) -> Result<LogDriver, Invalid> {
+    let LogDefinition { driver, mut options } = log;
+    let kind = driver.as_str();
     match options.remove("mode").as_deref() {
         None | Some("" | "blocking") => {}
         Some(mode) => {
@@ -170,6 +177,9 @@ fn with_port(at: &str) -> Option<String> {
     let is_valid = !host.is_empty() && (host.starts_with('[') || !host.contains(':'));
     is_valid.then(|| format!("{host}:{port}"))
 }
+
+#[doc(hidden)]
+pub use crate::compat::definition::in_log::*;
 
 #[cfg(test)]
 mod tests {

@@ -8,6 +8,7 @@ pub mod change;
 pub mod confinement;
 pub mod detach;
 pub mod devices;
+pub mod document;
 pub mod exec;
 pub mod expansion;
 pub mod frame;
@@ -285,7 +286,7 @@ pub fn volumes(vm: &ContainerVm, context: &InspectContext<'_>) -> Vec<Value> {
         let mount = match mount {
             Mount::Volume(mount) => mount,
             Mount::Copy(copy) => return Some(bind(&copy.source, &copy.path, true)),
-            Mount::Own(_) | Mount::Device(_) | Mount::Secret(_) => return None,
+            Mount::Own(_) | Mount::Unknown(_) | Mount::Device(_) | Mount::Secret(_) => return None,
         };
         let (found, source) = context.volumes.iter().find(|(found, _)| found.id == mount.volume)?;
         let pushed = mount.pushed_path().filter(|_| found.holds_pushed_files());
@@ -315,7 +316,11 @@ fn declared(
     let by_image = context.image.iter().flat_map(|image| &image.config.volumes);
     let own = vm.spec.mounts().filter_map(|mount| match mount {
         Mount::Own(path) => Some(path),
-        Mount::Volume(_) | Mount::Device(_) | Mount::Copy(_) | Mount::Secret(_) => None,
+        Mount::Unknown(_)
+        | Mount::Volume(_)
+        | Mount::Device(_)
+        | Mount::Copy(_)
+        | Mount::Secret(_) => None,
     });
     let mut paths: BTreeSet<String> = by_client.chain(by_image).cloned().collect();
     let clean: BTreeSet<String> = paths.iter().map(|path| mounts::clean(path)).collect();

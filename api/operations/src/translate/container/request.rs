@@ -7,16 +7,18 @@ use super::devices::DeviceMapping;
 use super::health::HealthcheckRequest;
 use super::log::LogConfigRequest;
 use super::restart::{self, RestartPolicyRequest};
-use super::spec::{ContainerOptions, DiskSize, FOR_EVER, MEMORY_MIN};
+use super::spec::{FOR_EVER, MEMORY_MIN};
 use super::{host_config, signal};
 use crate::translate::Invalid;
-use crate::translate::network::host_gateway;
 use crate::translate::network::nic::EndpointRequest;
 use crate::translate::network::ports::Binding;
-use crate::translate::volume::mounts::Mount;
-use berth_model::container::NetworkMode;
+use crate::translate::network::{host_gateway, nic, ports};
+use crate::translate::volume::mounts::{self, Mount};
+use berth_model::container::definition::{
+    ContainerDefinition, NetworkDefinition, NicSelection, ProcessDefinition, ResourceDefinition,
+};
 use berth_model::container::disk_limits::DiskLimits;
-use berth_model::{Bytes, MilliCpus, RestartPolicy, notation};
+use berth_model::{Bytes, MilliCpus, notation};
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -165,9 +167,8 @@ impl CreateRequest {
         self.host_config.as_ref().is_some_and(|host| host.privileged == Some(true))
     }
 
-    /// Converts the request to berth's container options. Excludes volumes, which `mounts` parses,
-    /// and the image's settings, which are merged later.
-    pub fn options(&self) -> Result<ContainerOptions, Invalid> {
+    /// Returns the definition, with warnings about the settings that it cannot represent exactly.
+    pub fn decode(&self) -> Result<(ContainerDefinition, Vec<String>), Invalid> {
         let default_host = HostConfig::default();
         let host = self.host_config.as_ref().unwrap_or(&default_host);
         if host.annotations.as_ref().is_some_and(|all| all.contains_key("")) {
@@ -175,57 +176,61 @@ impl CreateRequest {
                 "invalid Annotations: the empty string is not permitted as an annotation key",
             ));
         }
-        let memory = host.memory()?;
-        let cpu_shares = host.cpu_shares()?;
+        let resources = host.resources()?;
         let mut labels = self.labels.clone().unwrap_or_default();
         DiskLimits::check(&labels).map_err(Invalid::bad)?;
         host.disk_limits().lower(&mut labels);
-        Ok(ContainerOptions {
+        let health = self.healthcheck.clone().unwrap_or_default();
+        let warnings = [
+            host.asks_for_swap(resources.memory)?.then(|| NO_SWAP.to_owned()),
+            host.shares_warning(host_config::cpu_shares(resources.cpu_shares, None)),
+            health.warning(),
+        ];
+        let definition = ContainerDefinition {
+            image: self.image.clone().unwrap_or_default(),
+            labels,
+            process: self.process()?,
+            resources,
+            network: self.network(host)?,
+            confinement: confinement::decode(host)?,
+            storage: mounts::decode(self)?,
+            health: health.decode()?,
+            log: host.log_config.clone().unwrap_or_default().into(),
+            restart: restart::read(&host.restart_policy.clone().unwrap_or_default())?,
+            auto_remove: host.auto_remove.unwrap_or(false),
+        };
+        Ok((definition, warnings.into_iter().flatten().collect()))
+    }
+
+    fn process(&self) -> Result<ProcessDefinition, Invalid> {
+        let stop_signal = self.stop_signal.as_deref().filter(|it| !it.is_empty());
+        Ok(ProcessDefinition {
             entrypoint: self.entrypoint.clone().map(|words| words.0),
             command: self.cmd.clone().map(|words| words.0).unwrap_or_default(),
             environment: self.env.clone().unwrap_or_default(),
             working_directory: self.working_dir.clone().unwrap_or_default(),
             user: self.user.clone().unwrap_or_default(),
-            hostname: self.hostname.clone().unwrap_or_default(),
-            domain_name: self.domainname.clone().unwrap_or_default(),
             tty: self.tty.unwrap_or(false),
             open_stdin: self.open_stdin.unwrap_or(false),
             stdin_once: self.stdin_once.unwrap_or(false),
-            stop_signal: match self.stop_signal.as_deref() {
-                None | Some("") => None,
-                Some(text) => Some(signal::parse(text)?),
-            },
-            stop_timeout: self.stop_timeout.map(|s| u32::try_from(s).unwrap_or(FOR_EVER)),
-            cpu: host.cpu()?,
-            memory,
-            swap: host.asks_for_swap(memory)?,
-            disk: host.disk()?,
-            network: Some(self.network(host)?),
-            auto_remove: host.auto_remove.unwrap_or(false),
-            volumes: Vec::new(),
+            stop_signal: stop_signal.map(signal::parse).transpose()?,
+            stop_timeout_seconds: self.stop_timeout.map(|s| u32::try_from(s).unwrap_or(FOR_EVER)),
+            shell: self.shell.clone().unwrap_or_default(),
+        })
+    }
+
+    fn network(&self, host: &HostConfig) -> Result<NetworkDefinition, Invalid> {
+        let (nics, hosts) = (self.nics(host)?, host.extra_hosts.iter().flatten());
+        Ok(NetworkDefinition {
+            ports: if nics == NicSelection::None { Vec::new() } else { ports::decode(host)? },
+            nics,
             exposed_ports: self.exposed_ports.iter().flat_map(|all| all.keys().cloned()).collect(),
-            extra_hosts: host
-                .extra_hosts
-                .iter()
-                .flatten()
-                .map(|line| extra_host(line))
-                .collect::<Result<_, _>>()?,
+            publish_all: host.publish_all_ports.unwrap_or(false),
+            hostname: self.hostname.clone().unwrap_or_default(),
+            domain_name: self.domainname.clone().unwrap_or_default(),
+            extra_hosts: hosts.map(|line| extra_host(line)).collect::<Result<_, _>>()?,
             dns: host.dns.clone().unwrap_or_default(),
             dns_search: host.dns_search.clone().unwrap_or_default(),
-            shm_size: match host.shm_size.unwrap_or(0) {
-                0 => None,
-                ..0 => return Err(Invalid::bad("SHM size can not be less than 0")),
-                size => Some(bytes("ShmSize", size)?),
-            },
-            labels,
-            confinement: confinement::read(host)?,
-            memory_reservation: host.memory_reservation()?,
-            cpu_shares,
-            shares_warning: host.shares_warning(host_config::cpu_shares(cpu_shares, None)),
-            restart: host.restart()?,
-            health: self.healthcheck.clone().unwrap_or_default(),
-            shell: self.shell.clone().unwrap_or_default(),
-            log: host.log_config.clone().unwrap_or_default(),
         })
     }
 
@@ -235,9 +240,7 @@ impl CreateRequest {
         (rows > 0 && columns > 0).then_some((rows, columns))
     }
 
-    /// Decides only whether the container has networking at all. `nic::requested_networks` later
-    /// determines the networks to which it attaches.
-    fn network(&self, host: &HostConfig) -> Result<NetworkMode, Invalid> {
+    fn nics(&self, host: &HostConfig) -> Result<NicSelection, Invalid> {
         let mode = host.network_mode.as_deref().unwrap_or_default();
         let disabled = self.network_disabled.unwrap_or(false) || mode == "none";
         let named = self.networking_config.iter().flat_map(|c| c.endpoints_config.iter().flatten());
@@ -249,7 +252,7 @@ impl CreateRequest {
             }
         }
         if !disabled {
-            return Ok(NetworkMode::Egress);
+            return nic::requested_networks(self).map(NicSelection::Networks);
         }
         let binds = host.port_bindings.iter().flat_map(BTreeMap::values).flatten();
         if host.publish_all_ports.unwrap_or(false) || binds.flatten().next().is_some() {
@@ -258,7 +261,7 @@ impl CreateRequest {
                  and -P out, or give it a network",
             ));
         }
-        Ok(NetworkMode::None)
+        Ok(NicSelection::None)
     }
 }
 
@@ -275,15 +278,19 @@ impl HostConfig {
         }))
     }
 
-    /// Parses the restart policy. An auto-remove container cannot have a restart policy.
-    fn restart(&self) -> Result<RestartPolicy, Invalid> {
-        let policy = restart::read(
-            self.restart_policy.as_ref().unwrap_or(&RestartPolicyRequest::default()),
-        )?;
-        if policy != RestartPolicy::No && self.auto_remove.unwrap_or(false) {
-            return Err(Invalid::bad("can't create 'AutoRemove' container with restart policy"));
-        }
-        Ok(policy)
+    fn resources(&self) -> Result<ResourceDefinition, Invalid> {
+        Ok(ResourceDefinition {
+            memory: self.memory()?,
+            cpu_shares: self.cpu_shares()?,
+            cpu: self.cpu()?,
+            disk: self.disk()?,
+            shm_size: match self.shm_size.unwrap_or(0) {
+                0 => None,
+                ..0 => return Err(Invalid::bad("SHM size can not be less than 0")),
+                size => Some(bytes("ShmSize", size)?),
+            },
+            memory_reservation: self.memory_reservation()?,
+        })
     }
 
     pub fn memory_reservation(&self) -> Result<Option<Bytes>, Invalid> {
@@ -387,7 +394,7 @@ impl HostConfig {
         exact_milli(quota, period, "--cpu-quota divided by --cpu-period").map(Some)
     }
 
-    fn disk(&self) -> Result<Option<DiskSize>, Invalid> {
+    fn disk(&self) -> Result<Option<Bytes>, Invalid> {
         let mut disk = None;
         for (name, value) in self.storage_opt.iter().flatten() {
             if name != "size" {
@@ -395,7 +402,7 @@ impl HostConfig {
                     "unknown storage option {name}; only size is supported"
                 )));
             }
-            disk = Some(DiskSize(size(value)?));
+            disk = Some(size(value)?);
         }
         Ok(disk)
     }
@@ -459,7 +466,7 @@ pub fn size(text: &str) -> Result<Bytes, Invalid> {
 }
 
 /// Parses an `--add-host` entry of the form `name:address`.
-fn extra_host(line: &str) -> Result<(String, String), Invalid> {
+pub fn extra_host(line: &str) -> Result<(String, String), Invalid> {
     let (name, address) = line
         .split_once([':', '='])
         .filter(|(name, _)| !name.is_empty())
@@ -474,6 +481,8 @@ fn extra_host(line: &str) -> Result<(String, String), Invalid> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::translate::container::spec::{ContainerOptions, DiskSize};
+    use berth_model::container::NetworkMode;
     use serde_json::json;
 
     fn options(body: Value) -> Result<ContainerOptions, Invalid> {

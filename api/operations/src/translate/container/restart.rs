@@ -13,8 +13,10 @@ pub struct RestartPolicyRequest {
 }
 
 pub fn read(request: &RestartPolicyRequest) -> Result<RestartPolicy, Invalid> {
-    let max_retries = request.maximum_retry_count.unwrap_or(0);
-    let name = request.name.as_deref().unwrap_or_default();
+    named(request.name.as_deref().unwrap_or_default(), request.maximum_retry_count.unwrap_or(0))
+}
+
+pub fn named(name: &str, max_retries: i64) -> Result<RestartPolicy, Invalid> {
     let policy = match name {
         "" => return Ok(RestartPolicy::No),
         "no" => RestartPolicy::No,

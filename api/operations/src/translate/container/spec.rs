@@ -2,12 +2,15 @@
 //! overrides the endpoint's defaults. Both the Docker endpoint and `/v1` use it.
 
 use super::health::{self, HealthcheckRequest};
-use super::log::{self, LogConfigRequest};
-use super::request::NO_SWAP;
+use super::log;
 use super::{confinement, signal};
 use crate::translate::Invalid;
 use crate::translate::volume::mounts;
+use berth_model::container::definition::{
+    ContainerDefinition, HealthDefinition, NetworkDefinition, ProcessDefinition, ResourceDefinition,
+};
 use berth_model::container::disk_limits::DiskLimits;
+use berth_model::container::health::HealthCheck;
 use berth_model::container::{BOOT_LABEL, COLD_BOOT, NetworkMode, label_warnings};
 use berth_model::endpoint::EndpointDefaults;
 use berth_model::image::ImageConfig;
@@ -20,56 +23,16 @@ use berth_model::{
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// A client's options for a container. Empty values and `None` mean unset.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ContainerOptions {
-    /// An empty list, or a list of one empty string, clears the image's entrypoint.
-    pub entrypoint: Option<Vec<String>>,
-    pub command: Vec<String>,
-    pub environment: Vec<String>,
-    pub working_directory: String,
-    pub user: String,
-    pub hostname: String,
-    pub domain_name: String,
-    pub tty: bool,
-    pub open_stdin: bool,
-    pub stdin_once: bool,
-    pub stop_signal: Option<u8>,
-    /// Grace period of a container stop, in seconds. With [`FOR_EVER`], a stop waits indefinitely
-    /// and never kills the process.
-    pub stop_timeout: Option<u32>,
-    pub cpu: Option<MilliCpus>,
-    pub memory: Option<Bytes>,
-    /// Whether the client requested swap in addition to the memory limit.
-    pub swap: bool,
-    pub disk: Option<DiskSize>,
-    /// The network mode. Defaults to egress-only networking.
-    pub network: Option<NetworkMode>,
-    pub auto_remove: bool,
-    /// Mounts, encoded as in `ContainerSpec::volumes`.
-    pub volumes: Vec<String>,
-    pub exposed_ports: Vec<String>,
-    pub extra_hosts: Vec<(String, String)>,
-    pub dns: Vec<String>,
-    pub dns_search: Vec<String>,
-    pub shm_size: Option<Bytes>,
-    pub labels: BTreeMap<String, String>,
+/// The parts of a spec that the create operation has resolved from the definition.
+pub(crate) struct Resolved {
+    pub id: ContainerId,
     pub confinement: Confinement,
-    pub memory_reservation: Option<Bytes>,
-    /// Relative CPU weight; see `Shares::cpu`.
-    pub cpu_shares: Option<u16>,
-    /// Warning for the client if the requested CPU shares were rounded.
-    pub shares_warning: Option<String>,
-    pub restart: RestartPolicy,
-    pub health: HealthcheckRequest,
-    /// Shell command that runs a `CMD-SHELL` health check.
-    pub shell: Vec<String>,
-    pub log: LogConfigRequest,
+    pub network: NetworkMode,
+    pub mounts: Vec<Mount>,
+    pub within: PlacementScope,
+    /// The text for `docker inspect`.
+    pub document: String,
 }
-
-/// Size of a delta disk.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct DiskSize(pub Bytes);
 
 /// Where the container may be placed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -92,40 +55,122 @@ pub const FOR_EVER: u32 = u32::MAX;
 pub const STOP_TIMEOUT_SECONDS: u32 = 10;
 const SHM_SIZE: Bytes = Bytes::mib(64);
 
-/// Merges the client's options, the image's config and the endpoint's defaults as Docker Engine
-/// does. `reference` is the image name as the client wrote it. `body` is the verbatim request,
-/// stored for inspect.
-pub fn merge(
-    id: ContainerId,
-    options: ContainerOptions,
+/// Makes the checks that need no image, and returns the confinement.
+pub(crate) fn check(definition: &ContainerDefinition) -> Result<Confinement, Invalid> {
+    DiskLimits::check(&definition.labels).map_err(Invalid::bad)?;
+    if definition.auto_remove && definition.restart != RestartPolicy::No {
+        return Err(Invalid::bad("can't create 'AutoRemove' container with restart policy"));
+    }
+    confinement::resolve(
+        definition.confinement.clone(),
+        definition.storage.tmpfs().cloned().collect(),
+    )
+}
+
+/// Merges the definition, the image's config and the endpoint's defaults as Docker Engine does.
+pub(crate) fn build(
+    definition: ContainerDefinition,
+    resolved: Resolved,
     image: &Image,
-    reference: &str,
     defaults: &EndpointDefaults,
-    within: PlacementScope,
-    body: String,
 ) -> Result<Merged, Invalid> {
-    let config = &image.config;
-    let (entrypoint, command) = command_line(&options, config);
+    let ContainerDefinition {
+        image: image_reference,
+        labels,
+        process,
+        resources,
+        storage: _,
+        network,
+        confinement: _,
+        health,
+        log,
+        restart,
+        auto_remove,
+    } = definition;
+    let (id, config) = (resolved.id, &image.config);
+    let (entrypoint, command) = command_line(&process, config);
     if entrypoint.is_empty() && command.is_empty() {
         return Err(Invalid::bad("no command specified"));
     }
-    let working_directory = working_directory(&options, config)?;
-    check_texts(&options)?;
-    options.health.validate()?;
-    check_sizes(&options)?;
-    let volumes = volumes(&options, config);
-    let stop_signal = match (options.stop_signal, config.stop_signal.as_deref()) {
+    let working_directory = working_directory(&process, config)?;
+    check_texts(&process, &network)?;
+    let ProcessDefinition {
+        entrypoint: _,
+        command: _,
+        working_directory: _,
+        environment: variables,
+        user,
+        tty,
+        open_stdin,
+        stdin_once,
+        stop_signal,
+        stop_timeout_seconds,
+        shell,
+    } = process;
+    let NetworkDefinition {
+        nics: _,
+        ports: _,
+        publish_all: _,
+        exposed_ports,
+        hostname,
+        domain_name,
+        extra_hosts,
+        dns,
+        dns_search,
+    } = network;
+    let stop_signal = match (stop_signal, config.stop_signal.as_deref()) {
         (Some(signal), _) => signal,
         (None, Some(text)) if !text.is_empty() => signal::parse(text)?,
         (None, Some(_) | None) => signal::SIGTERM,
     };
+    let (volumes, labels) = (volumes(&resolved, config), merged_labels(labels, config)?);
+    let mut warnings = warnings(&volumes);
+    warnings.extend(label_warnings(&labels));
+    let spec = ContainerSpec {
+        image: image.id,
+        image_reference,
+        entrypoint,
+        command,
+        environment: environment(&config.environment, &variables),
+        working_directory,
+        user: first_of(&user, &config.user),
+        hostname: first_of(&hostname, &id.short()),
+        domain_name,
+        tty,
+        open_stdin,
+        stdin_once,
+        stop_signal,
+        stop_timeout_seconds: Some(stop_timeout_seconds.unwrap_or(STOP_TIMEOUT_SECONDS)),
+        demand: demand(resources, &resolved, defaults)?,
+        network: resolved.network,
+        auto_remove,
+        volumes,
+        exposed_ports: union(&config.exposed_ports, &exposed_ports),
+        extra_hosts,
+        dns,
+        dns_search,
+        shm_size: resources.shm_size.unwrap_or(SHM_SIZE),
+        labels,
+        confinement: resolved.confinement.boxed(),
+        restart,
+        health: health_check(health, shell, image, &mut warnings)?.map(Box::new),
+        log: log::resolve(log, id)?,
+        docker_request: resolved.document,
+    };
+    Ok(Merged { spec, warnings })
+}
+
+fn merged_labels(
+    own: BTreeMap<String, String>,
+    config: &ImageConfig,
+) -> Result<BTreeMap<String, String>, Invalid> {
     let mut labels = config.labels.clone();
     // Only the client chooses secrets. An image's label must not appear in `docker inspect` either,
     // from where a client would copy it to a new container.
     for kind in [SecretKind::Secret, SecretKind::Config] {
         labels.remove(kind.mount_label());
     }
-    labels.extend(options.labels);
+    labels.extend(own);
     DiskLimits::check(&labels).map_err(Invalid::bad)?;
     if let Some(value) = labels.get(BOOT_LABEL).filter(|value| *value != COLD_BOOT) {
         return Err(Invalid::bad(format!(
@@ -133,67 +178,47 @@ pub fn merge(
              scratch, or leave the label out to start it from a template"
         )));
     }
+    Ok(labels)
+}
+
+fn health_check(
+    own: HealthDefinition,
+    own_shell: Vec<String>,
+    image: &Image,
+    warnings: &mut Vec<String>,
+) -> Result<Option<HealthCheck>, Invalid> {
     let (health, shell) = health::of_image(&image.document);
-    let shell = [options.shell, shell.unwrap_or_default(), default_shell()];
+    let shell = [own_shell, shell.unwrap_or_default(), default_shell()];
     let shell = shell.into_iter().find(|words| !words.is_empty()).unwrap_or_default();
-    let health = options.health.over(health);
-    let mut warnings = warnings(&volumes);
-    warnings.extend(options.swap.then(|| NO_SWAP.to_owned()));
-    warnings.extend(options.shares_warning);
-    warnings.extend(label_warnings(&labels));
-    warnings.extend(health.unknown_kind().map(|kind| {
-        format!(
-            "Unknown healthcheck type '{kind}' (expected 'CMD'): the container has no health check"
-        )
-    }));
-    let health = health.check(&shell)?.map(Box::new);
-    let hostname = if options.hostname.is_empty() { id.short() } else { options.hostname };
+    let health = HealthcheckRequest::from(own).over(health);
+    warnings.extend(health.warning());
+    health.check(&shell)
+}
+
+fn demand(
+    resources: ResourceDefinition,
+    resolved: &Resolved,
+    defaults: &EndpointDefaults,
+) -> Result<Demand, Invalid> {
+    check_sizes(&resources)?;
+    let ResourceDefinition { cpu, cpu_shares, memory, memory_reservation, disk, shm_size: _ } =
+        resources;
+    let (cpus, PlacementScope { cluster, host, datastore }) =
+        (&resolved.confinement.cpus, resolved.within);
     // With a cpuset but no CPU limit, allocate enough vCPUs to include the highest CPU in the set.
-    let cpuset_size = confinement::highest_cpu(&options.confinement.cpus)?.map_or(0, |cpu| cpu + 1);
+    let cpuset_size = confinement::highest_cpu(cpus)?.map_or(0, |cpu| cpu + 1);
     let demand = Demand {
-        cpu: options.cpu.unwrap_or_else(|| defaults.cpu.max(MilliCpus::whole(cpuset_size))),
-        memory: options.memory.unwrap_or(defaults.memory),
-        memory_reservation: options.memory_reservation.unwrap_or_default(),
-        shares: Shares { cpu: options.cpu_shares, memory: None },
-        disk: options.disk.map_or(defaults.disk, |size| size.0),
-        cluster: within.cluster,
-        host: within.host,
-        datastore: within.datastore,
+        cpu: cpu.unwrap_or_else(|| defaults.cpu.max(MilliCpus::whole(cpuset_size))),
+        memory: memory.unwrap_or(defaults.memory),
+        memory_reservation: memory_reservation.unwrap_or_default(),
+        shares: Shares { cpu: cpu_shares, memory: None },
+        disk: disk.unwrap_or(defaults.disk),
+        cluster,
+        host,
+        datastore,
         ..Demand::default()
     };
-    check_demand(&demand, &options.confinement.cpus)?;
-    let spec = ContainerSpec {
-        image: image.id,
-        image_reference: reference.to_owned(),
-        entrypoint,
-        command,
-        environment: environment(&config.environment, &options.environment),
-        working_directory,
-        user: first_of(&options.user, &config.user),
-        hostname,
-        domain_name: options.domain_name,
-        tty: options.tty,
-        open_stdin: options.open_stdin,
-        stdin_once: options.stdin_once,
-        stop_signal,
-        stop_timeout_seconds: Some(options.stop_timeout.unwrap_or(STOP_TIMEOUT_SECONDS)),
-        demand,
-        network: options.network.unwrap_or(NetworkMode::Egress),
-        auto_remove: options.auto_remove,
-        volumes,
-        exposed_ports: union(&config.exposed_ports, &options.exposed_ports),
-        extra_hosts: options.extra_hosts,
-        dns: options.dns,
-        dns_search: options.dns_search,
-        shm_size: options.shm_size.unwrap_or(SHM_SIZE),
-        labels,
-        confinement: options.confinement.boxed(),
-        restart: options.restart,
-        health,
-        log: log::read(&options.log, id)?,
-        docker_request: body,
-    };
-    Ok(Merged { spec, warnings })
+    check_demand(&demand, cpus).map(|()| demand)
 }
 
 /// Docker's minimum memory limit for a container.
@@ -203,11 +228,11 @@ const DISK_MIN: Bytes = Bytes::mib(16);
 
 /// Rejects memory and disk sizes that the scheduler would accept but that are too small for a
 /// container to run.
-fn check_sizes(options: &ContainerOptions) -> Result<(), Invalid> {
+fn check_sizes(options: &ResourceDefinition) -> Result<(), Invalid> {
     if options.memory.is_some_and(|memory| memory < MEMORY_MIN) {
         return Err(Invalid::bad("Minimum memory limit allowed is 6MB"));
     }
-    if options.disk.is_some_and(|size| size.0 < DISK_MIN) {
+    if options.disk.is_some_and(|size| size < DISK_MIN) {
         return Err(Invalid::bad("the disk of a container VM must be at least 16 MiB"));
     }
     Ok(())
@@ -238,7 +263,7 @@ pub fn check_demand(demand: &Demand, cpus: &str) -> Result<(), Invalid> {
 
 /// Returns the entrypoint and the command. A client entrypoint replaces the image's entrypoint and
 /// discards the image's command. A single empty string clears the entrypoint.
-fn command_line(options: &ContainerOptions, image: &ImageConfig) -> (Vec<String>, Vec<String>) {
+fn command_line(options: &ProcessDefinition, image: &ImageConfig) -> (Vec<String>, Vec<String>) {
     let client_entrypoint = options.entrypoint.as_deref();
     let command =
         if client_entrypoint.is_none_or(<[String]>::is_empty) && options.command.is_empty() {
@@ -255,7 +280,7 @@ fn command_line(options: &ContainerOptions, image: &ImageConfig) -> (Vec<String>
 }
 
 /// Returns the client's working directory in normalized form, or else the image's as it is.
-fn working_directory(options: &ContainerOptions, image: &ImageConfig) -> Result<String, Invalid> {
+fn working_directory(options: &ProcessDefinition, image: &ImageConfig) -> Result<String, Invalid> {
     let path = first_of(&options.working_directory, &image.working_directory);
     if !path.is_empty() && !path.starts_with('/') {
         return Err(Invalid::bad(format!(
@@ -297,7 +322,7 @@ pub(in crate::translate) fn environment(image: &[String], client: &[String]) -> 
 
 /// Validates the strings in the options. Rejects NUL bytes, at which the guest kernel would
 /// silently truncate a string.
-fn check_texts(options: &ContainerOptions) -> Result<(), Invalid> {
+fn check_texts(options: &ProcessDefinition, network: &NetworkDefinition) -> Result<(), Invalid> {
     let words =
         options.entrypoint.iter().flatten().chain(&options.command).chain(&options.environment);
     for text in words.chain([&options.user, &options.working_directory]) {
@@ -310,8 +335,8 @@ fn check_texts(options: &ContainerOptions) -> Result<(), Invalid> {
             return Err(Invalid::bad(format!("invalid environment variable: {entry}")));
         }
     }
-    check_host_name(&options.hostname)?;
-    for text in options.dns.iter() {
+    check_host_name(&network.hostname)?;
+    for text in &network.dns {
         if text.parse::<std::net::IpAddr>().is_err() {
             return Err(Invalid::bad(format!("{text} is not an ip address")));
         }
@@ -329,19 +354,30 @@ fn check_host_name(name: &str) -> Result<(), Invalid> {
 /// Returns the client's mounts, plus the volumes that the image declares at paths that the client
 /// left free. An image's volume always becomes a directory on the delta disk: its path is never
 /// parsed as berth's text encoding of another mount type.
-fn volumes(options: &ContainerOptions, image: &ImageConfig) -> Vec<String> {
-    let mounted = options.volumes.iter().map(|text| Mount::read(text).path().to_owned());
+fn volumes(options: &Resolved, image: &ImageConfig) -> Vec<String> {
+    let mounted = options.mounts.iter().map(|mount| mount.path().to_owned());
     let tmpfs = options.confinement.tmpfs.iter().map(|mount| mounts::clean(&mount.path));
     let taken: BTreeSet<String> = mounted.chain(tmpfs).collect();
     let of_image = image.volumes.iter().map(|path| mounts::clean(path));
     let of_image = of_image.filter(|path| path != "/" && !taken.contains(path));
-    options.volumes.iter().cloned().chain(of_image).collect::<BTreeSet<_>>().into_iter().collect()
+    options
+        .mounts
+        .iter()
+        .map(Mount::text)
+        .chain(of_image)
+        .collect::<BTreeSet<_>>()
+        .into_iter()
+        .collect()
 }
 
 fn warnings(volumes: &[String]) -> Vec<String> {
     let own = volumes.iter().filter_map(|text| match Mount::read(text) {
         Mount::Own(path) => Some(path),
-        Mount::Volume(_) | Mount::Device(_) | Mount::Copy(_) | Mount::Secret(_) => None,
+        Mount::Unknown(_)
+        | Mount::Volume(_)
+        | Mount::Device(_)
+        | Mount::Copy(_)
+        | Mount::Secret(_) => None,
     });
     own.map(|path| {
         format!(
@@ -372,3 +408,6 @@ pub fn check_not_builder(spec: &ContainerSpec) -> Result<(), Invalid> {
 
 #[cfg(test)]
 pub mod tests;
+
+#[doc(hidden)]
+pub use crate::compat::definition::in_spec::*;

@@ -19,12 +19,7 @@ pub struct TmpfsOptions {
 pub fn read(host: &HostConfig) -> Result<Vec<TmpfsMount>, Invalid> {
     let mut mounts = Vec::new();
     for (path, options) in host.tmpfs.iter().flatten() {
-        let mut mount = TmpfsMount::new(&target(path)?);
-        for option in options.split(',').filter(|option| !option.is_empty()) {
-            let (name, value) = option.split_once('=').unwrap_or((option, ""));
-            set(&mut mount, name, value)?;
-        }
-        mounts.push(mount);
+        mounts.push(parse(path, options.split(',').filter(|option| !option.is_empty()))?);
     }
     for mount in host.mounts.iter().flatten().filter(|mount| mount.is_memory()) {
         mounts.push(of_mount(mount)?);
@@ -35,6 +30,33 @@ pub fn read(host: &HostConfig) -> Result<Vec<TmpfsMount>, Invalid> {
         return Err(Invalid::bad(format!("Duplicate mount point: {}", twice[0])));
     }
     Ok(mounts)
+}
+
+/// Reads mount options such as `exec` and `mode=700`.
+pub fn parse<'a>(
+    path: &str,
+    options: impl Iterator<Item = &'a str>,
+) -> Result<TmpfsMount, Invalid> {
+    let mut mount = TmpfsMount::new(&target(path)?);
+    for option in options {
+        let (name, value) = option.split_once('=').unwrap_or((option, ""));
+        set(&mut mount, name, value)?;
+    }
+    Ok(mount)
+}
+
+/// The inverse of [`parse`], without the size and `ro`.
+pub fn options(stored: &TmpfsMount) -> Vec<String> {
+    let default = TmpfsMount::new(&stored.path);
+    let flags = [("exec", stored.exec), ("suid", stored.suid), ("dev", stored.devices)];
+    let values = [
+        (stored.mode != default.mode).then(|| format!("mode={:o}", stored.mode)),
+        (stored.owner.0 != 0).then(|| format!("uid={}", stored.owner.0)),
+        (stored.owner.1 != 0).then(|| format!("gid={}", stored.owner.1)),
+        stored.inodes.map(|inodes| format!("nr_inodes={inodes}")),
+    ];
+    let flags = flags.map(|(name, is_set)| is_set.then(|| name.to_owned()));
+    flags.into_iter().chain(values).flatten().collect()
 }
 
 fn of_mount(mount: &Mount) -> Result<TmpfsMount, Invalid> {

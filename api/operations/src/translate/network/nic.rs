@@ -54,19 +54,7 @@ pub struct AddressRequest {
     pub ipv6: Option<String>,
 }
 
-/// The validated settings of a NIC. Values that are `None` are allocated automatically.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct NicOptions {
-    pub address: Option<Ipv4Addr>,
-    pub mac: Option<[u8; 6]>,
-    pub aliases: Vec<String>,
-    /// Links as `(container name or id, alias)` pairs.
-    pub links: Vec<(String, String)>,
-    pub priority: i32,
-    pub rates: Rates,
-    /// True if the client copied the settings from the inspect output of a running container.
-    pub copied: bool,
-}
+pub use berth_model::container::definition::NicOptions;
 
 impl EndpointRequest {
     pub fn validate(&self) -> Result<NicOptions, Invalid> {
@@ -167,12 +155,12 @@ pub fn requested_networks(request: &CreateRequest) -> Result<Vec<(String, NicOpt
     Ok(networks)
 }
 
-fn canonical_network_name(name: &str) -> &str {
+pub fn canonical_network_name(name: &str) -> &str {
     if matches!(name, "" | "default") { DEFAULT_NETWORK } else { name }
 }
 
 /// Parses a link: `db:database`, `db` alone, or `/db:/web/database` as inspect shows it.
-fn read_link(text: &str) -> (String, String) {
+pub fn read_link(text: &str) -> (String, String) {
     let (container, alias) = text.split_once(':').unwrap_or((text, text));
     let alias = alias.rsplit_once('/').map_or(alias, |(_, last)| last);
     (container.trim_start_matches('/').to_owned(), alias.to_owned())
@@ -188,7 +176,7 @@ pub fn linked_name(linked: &LinkTarget, context: &InspectContext<'_>) -> String 
 }
 
 /// Parses a MAC address such as `02:42:ac:11:00:02`. Rejects the all-zero address.
-fn read_mac(text: &str) -> Result<[u8; 6], Invalid> {
+pub fn read_mac(text: &str) -> Result<[u8; 6], Invalid> {
     let invalid = || Invalid::bad(format!("invalid MAC address: {text}"));
     let separator = if text.contains('-') { '-' } else { ':' };
     let parts = text.split(separator).map(|part| {
@@ -312,7 +300,7 @@ fn settings(
 }
 
 /// Converts rate limits to driver options. Inverse of [`rates`].
-fn options(rates: Rates) -> BTreeMap<String, String> {
+pub(crate) fn options(rates: Rates) -> BTreeMap<String, String> {
     let limited = [(RATE_OUT, rates.out), (RATE_IN, rates.into)].into_iter();
     let limited = limited.filter(|(_, rate)| *rate > 0);
     limited.map(|(option, rate)| (option.to_owned(), rate.to_string())).collect()

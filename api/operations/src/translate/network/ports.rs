@@ -4,6 +4,7 @@
 use crate::translate::Invalid;
 use crate::translate::container::InspectContext;
 use crate::translate::container::request::{CreateRequest, HostConfig};
+use berth_model::container::definition::NetworkDefinition;
 use berth_model::network::{Attachments, Network, Protocol, PublishedPort};
 use berth_model::{ContainerVm, NetworkId, VmState};
 use bollard_stubs::models::{PortBinding, PortMap};
@@ -31,14 +32,8 @@ pub fn range(text: &str) -> Option<(u16, u16, &str)> {
     }
 }
 
-/// Returns the ports that a create request publishes. `image_ports` are the ports that the image
-/// exposes.
-pub fn read(
-    request: &CreateRequest,
-    image_ports: &[String],
-) -> Result<Vec<PublishedPort>, Invalid> {
-    let default_config = HostConfig::default();
-    let host = request.host_config.as_ref().unwrap_or(&default_config);
+/// Reads `PortBindings`.
+pub(crate) fn decode(host: &HostConfig) -> Result<Vec<PublishedPort>, Invalid> {
     let mut published = Vec::new();
     for (text, bindings) in host.port_bindings.iter().flatten() {
         let (port, last, protocol) = expect_range(text)?;
@@ -50,11 +45,19 @@ pub fn read(
             published.push(bind(port, protocol, binding)?);
         }
     }
-    if host.publish_all_ports.unwrap_or(false) {
+    Ok(published)
+}
+
+/// Returns all ports that a container publishes. `image_ports` are the ports that its image exposes.
+pub(crate) fn resolve(
+    network: &NetworkDefinition,
+    image_ports: &[String],
+) -> Result<Vec<PublishedPort>, Invalid> {
+    let mut published = network.ports.clone();
+    if network.publish_all {
         let mut done: BTreeSet<(Protocol, u16)> =
             published.iter().map(|bound| (bound.protocol, bound.port)).collect();
-        let client_ports = request.exposed_ports.iter().flat_map(|ports| ports.keys());
-        for text in client_ports.chain(image_ports) {
+        for text in network.exposed_ports.iter().chain(image_ports) {
             let (first, last, protocol) = expect_range(text)?;
             for port in first..=last {
                 if done.insert((protocol, port)) {
@@ -81,8 +84,8 @@ fn expect_range(text: &str) -> Result<(u16, u16, Protocol), Invalid> {
     Ok((first, last, protocol))
 }
 
-fn bind(port: u16, protocol: Protocol, binding: &Binding) -> Result<PublishedPort, Invalid> {
-    let address = match binding.host_ip.as_deref().unwrap_or_default() {
+pub fn host_address(text: &str) -> Result<Ipv4Addr, Invalid> {
+    Ok(match text {
         "" => Ipv4Addr::UNSPECIFIED,
         text if text.contains(':') => {
             return Err(Invalid::bad(format!(
@@ -93,7 +96,11 @@ fn bind(port: u16, protocol: Protocol, binding: &Binding) -> Result<PublishedPor
         text => text.parse().map_err(|_| {
             Invalid::bad(format!("invalid IP address for a published port: {text}"))
         })?,
-    };
+    })
+}
+
+fn bind(port: u16, protocol: Protocol, binding: &Binding) -> Result<PublishedPort, Invalid> {
+    let address = host_address(binding.host_ip.as_deref().unwrap_or_default())?;
     let among = match binding.host_port.as_deref().unwrap_or_default() {
         "" | "0" => (0, 0),
         text => match range(text) {
@@ -191,6 +198,9 @@ fn published(vm: &ContainerVm) -> impl Iterator<Item = &PublishedPort> {
     let attached = vm.spec.network.attachments().filter(|_| is_running(vm));
     attached.into_iter().flat_map(|attached| &attached.ports)
 }
+
+#[doc(hidden)]
+pub use crate::compat::definition::in_ports::*;
 
 #[cfg(test)]
 mod tests {

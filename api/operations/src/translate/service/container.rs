@@ -5,6 +5,7 @@
 
 use super::request::{self, ContainerSpec, TaskTemplate};
 use crate::translate::Invalid;
+use crate::translate::container::document::is_default;
 use crate::translate::container::spec::STOP_TIMEOUT_SECONDS;
 use serde_json::{Map, Value, json};
 use std::collections::BTreeSet;
@@ -144,15 +145,4 @@ fn sorted_by(field: &str, items: &[Map<String, Value>]) -> Vec<Map<String, Value
 
 fn variable(entry: &str) -> &str {
     entry.split_once('=').map_or(entry, |(name, _)| name)
-}
-
-fn is_default(value: &Value) -> bool {
-    match value {
-        Value::Null => true,
-        Value::Bool(is_set) => !is_set,
-        Value::Number(number) => number.as_i64() == Some(0),
-        Value::String(text) => text.is_empty(),
-        Value::Array(items) => items.is_empty(),
-        Value::Object(members) => members.is_empty(),
-    }
 }

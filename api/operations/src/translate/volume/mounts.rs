@@ -8,6 +8,7 @@ use super::{VolumeRequest, VolumeSettings};
 use crate::translate::container::request::{CreateRequest, HostConfig};
 use crate::translate::container::tmpfs::{self, TmpfsOptions};
 use crate::translate::{Invalid, POD_ADVICE};
+use berth_model::container::definition::{MountDefinition, StorageDefinition, VolumeDefinition};
 use serde::Deserialize;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -68,11 +69,6 @@ pub struct BindRequest {
     pub create: bool,
 }
 
-enum Requested {
-    Volume(VolumeMountRequest),
-    Bind(BindRequest),
-}
-
 /// A request to mount one volume at a path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VolumeMountRequest {
@@ -97,35 +93,80 @@ impl Default for VolumeMountRequest {
 }
 
 pub fn read(request: &CreateRequest) -> Result<MountRequests, Invalid> {
+    resolve(decode(request)?)
+}
+
+pub(crate) fn decode(request: &CreateRequest) -> Result<StorageDefinition, Invalid> {
     let default_config = HostConfig::default();
     let host = request.host_config.as_ref().unwrap_or(&default_config);
-    let memory = tmpfs::read(host)?.iter().map(|mount| clean(&mount.path)).collect();
-    let mut requests = MountRequests { memory, ..MountRequests::default() };
+    let tmpfs = tmpfs::read(host)?.into_iter().map(|it| Ok(MountDefinition::Tmpfs(it)));
     let driver = host.volume_driver.as_deref();
     let binds = host.binds.iter().flatten().map(|bind| parse_bind_spec(bind, driver));
     let mounts = host.mounts.iter().flatten().filter(|mount| !mount.is_memory()).map(parse_mount);
-    for mount_request in binds.chain(mounts) {
-        let (path, mount_request) = mount_request?;
-        if requests.memory.contains(&path)
-            || requests.volumes.contains_key(&path)
-            || requests.binds.contains_key(&path)
-        {
-            return Err(Invalid::bad(format!("Duplicate mount point: {path}")));
-        }
-        match mount_request {
-            Requested::Volume(volume) => drop(requests.volumes.insert(path, volume)),
-            Requested::Bind(bind) => drop(requests.binds.insert(path, bind)),
+    let volumes_from = host.volumes_from.iter().flatten().map(|other| parse_volumes_from(other));
+    Ok(StorageDefinition {
+        mounts: tmpfs.chain(binds).chain(mounts).collect::<Result<_, _>>()?,
+        volumes_from: volumes_from.collect::<Result<_, _>>()?,
+        declared: request.volumes.iter().flatten().map(|(path, _)| path.clone()).collect(),
+        driver: host.volume_driver.clone(),
+    })
+}
+
+/// Checks the mounts, and sorts them by kind and mount point.
+pub(crate) fn resolve(storage: StorageDefinition) -> Result<MountRequests, Invalid> {
+    let StorageDefinition { mounts, volumes_from: from, declared, driver: _ } = storage;
+    let declared = declared.iter().map(|path| target(path)).collect::<Result<_, _>>()?;
+    let (mut all, mut taken) =
+        (MountRequests { from, declared, ..MountRequests::default() }, BTreeSet::new());
+    let mut claim = |path: &str| match target(path)? {
+        path if taken.insert(path.clone()) => Ok(path),
+        path => Err(Invalid::bad(format!("Duplicate mount point: {path}"))),
+    };
+    for mount in mounts {
+        match mount {
+            MountDefinition::Volume { path, volume, read_only, copy, subpath } => {
+                let subpath = checked_subpath(&volume, read_only, &subpath)
+                    .map_err(|text| config_error("volume", text))?;
+                let VolumeDefinition { name, driver, options, labels } = volume;
+                let volume = VolumeRequest {
+                    name,
+                    driver,
+                    driver_opts: Some(options),
+                    labels: Some(labels),
+                };
+                all.volumes.insert(
+                    claim(&path)?,
+                    VolumeMountRequest { volume: volume.validate()?, read_only, copy, subpath },
+                );
+            }
+            MountDefinition::Files { path, source, read_only, create } => {
+                let source = checked_source(&source)?;
+                all.binds.insert(claim(&path)?, BindRequest { source, read_only, create });
+            }
+            MountDefinition::Tmpfs(mount) => _ = all.memory.insert(claim(&mount.path)?),
         }
     }
-    let volumes_from = host.volumes_from.iter().flatten().map(|other| parse_volumes_from(other));
-    requests.from = volumes_from.collect::<Result<_, _>>()?;
-    let declared = request.volumes.iter().flatten().map(|(path, _)| target(path));
-    requests.declared = declared.collect::<Result<_, _>>()?;
-    Ok(requests)
+    Ok(all)
+}
+
+fn checked_subpath(
+    volume: &VolumeDefinition,
+    read_only: bool,
+    subpath: &str,
+) -> Result<String, &'static str> {
+    match volume.name {
+        None if read_only => Err("must not set ReadOnly mode when using anonymous volumes"),
+        None if !subpath.is_empty() => Err("must not set Subpath when using anonymous volumes"),
+        _ => within_volume(subpath).ok_or("subpath must be a relative path within the volume"),
+    }
+}
+
+fn config_error(kind: &str, text: &str) -> Invalid {
+    Invalid::bad(format!("invalid mount config for type \"{kind}\": {text}"))
 }
 
 /// Parses a `-v` value: `name:/path`, `name:/path:ro,nocopy`, `/source:/path`, or a path alone.
-fn parse_bind_spec(bind: &str, driver: Option<&str>) -> Result<(String, Requested), Invalid> {
+fn parse_bind_spec(bind: &str, driver: Option<&str>) -> Result<MountDefinition, Invalid> {
     let parts: Vec<&str> = bind.split(':').collect();
     let (name, path, modes) = match parts.as_slice() {
         [path] => (None, *path, ""),
@@ -146,28 +187,29 @@ fn parse_bind_spec(bind: &str, driver: Option<&str>) -> Result<(String, Requeste
                 _ => return Err(invalid()),
             }
         }
-        return bind_request(source, path, read_only, true);
+        return Ok(MountDefinition::Files {
+            path: path.to_owned(),
+            source: source.to_owned(),
+            read_only,
+            create: true,
+        });
     }
     let (name, driver) = (name.map(str::to_owned), driver.map(str::to_owned));
-    let request = VolumeRequest { name, driver, ..VolumeRequest::default() };
+    let volume = VolumeDefinition { name, driver, ..VolumeDefinition::default() };
     let (read_only, copy) = read_modes(modes)?;
-    Ok((
-        target(path)?,
-        Requested::Volume(VolumeMountRequest {
-            volume: request.validate()?,
-            read_only,
-            copy,
-            ..VolumeMountRequest::default()
-        }),
-    ))
+    Ok(MountDefinition::Volume {
+        path: path.to_owned(),
+        volume,
+        read_only,
+        copy,
+        subpath: String::new(),
+    })
 }
 
-fn bind_request(
-    source: &str,
-    path: &str,
-    read_only: bool,
-    create: bool,
-) -> Result<(String, Requested), Invalid> {
+fn checked_source(source: &str) -> Result<String, Invalid> {
+    if source.is_empty() {
+        return Err(config_error("bind", "field Source must not be empty"));
+    }
     if !source.starts_with('/') || source.contains('\0') {
         return Err(Invalid::bad(format!(
             "invalid mount path: '{source}' mount path must be absolute"
@@ -187,7 +229,7 @@ fn bind_request(
              {POD_ADVICE}"
         )));
     }
-    Ok((target(path)?, Requested::Bind(BindRequest { source, read_only, create })))
+    Ok(source)
 }
 
 /// Rejects shared mount propagation for a bind mount. The private and slave modes are accepted but
@@ -202,17 +244,20 @@ fn check_propagation(mode: &str) -> Result<(), Invalid> {
     }
 }
 
-fn parse_bind_mount(mount: &Mount) -> Result<(String, Requested), Invalid> {
+fn parse_bind_mount(mount: &Mount) -> Result<MountDefinition, Invalid> {
     mount.check_options("BindOptions")?;
-    let source = mount.source.as_deref().filter(|source| !source.is_empty());
-    let source = source.ok_or_else(|| mount.config_error("field Source must not be empty"))?;
     let options = mount.bind_options.as_ref().unwrap_or(&Value::Null);
     check_propagation(options["Propagation"].as_str().unwrap_or_default())?;
     let create = options["CreateMountpoint"] == true;
-    bind_request(source, &mount.target, mount.read_only.unwrap_or(false), create)
+    Ok(MountDefinition::Files {
+        path: mount.target.clone(),
+        source: mount.source.clone().unwrap_or_default(),
+        read_only: mount.read_only.unwrap_or(false),
+        create,
+    })
 }
 
-fn parse_mount(mount: &Mount) -> Result<(String, Requested), Invalid> {
+fn parse_mount(mount: &Mount) -> Result<MountDefinition, Invalid> {
     if !matches!(mount.kind.as_deref(), Some("bind" | "volume")) {
         return Err(mount.config_error("mount type unknown"));
     }
@@ -223,26 +268,20 @@ fn parse_mount(mount: &Mount) -> Result<(String, Requested), Invalid> {
         return parse_bind_mount(mount);
     }
     mount.check_options("VolumeOptions")?;
-    let name = mount.source.clone().filter(|name| !name.is_empty());
-    let read_only = mount.read_only.unwrap_or(false);
-    if read_only && name.is_none() {
-        return Err(mount.config_error("must not set ReadOnly mode when using anonymous volumes"));
-    }
     let options = mount.volume_options.clone().unwrap_or_default();
-    let requested_subpath = options.subpath.unwrap_or_default();
-    if !requested_subpath.is_empty() && name.is_none() {
-        return Err(mount.config_error("must not set Subpath when using anonymous volumes"));
-    }
-    let subpath = within_volume(&requested_subpath)
-        .ok_or_else(|| mount.config_error("subpath must be a relative path within the volume"))?;
-    let DriverConfig { name: driver, options: driver_opts } =
-        options.driver_config.unwrap_or_default();
-    let volume = VolumeRequest { name, driver, driver_opts, labels: options.labels }.validate()?;
-    let copy = !options.no_copy.unwrap_or(false);
-    Ok((
-        target(&mount.target)?,
-        Requested::Volume(VolumeMountRequest { volume, read_only, copy, subpath }),
-    ))
+    let driver = options.driver_config.unwrap_or_default();
+    Ok(MountDefinition::Volume {
+        path: mount.target.clone(),
+        volume: VolumeDefinition {
+            name: mount.source.clone().filter(|name| !name.is_empty()),
+            driver: driver.name,
+            options: driver.options.unwrap_or_default(),
+            labels: options.labels.unwrap_or_default(),
+        },
+        read_only: mount.read_only.unwrap_or(false),
+        copy: !options.no_copy.unwrap_or(false),
+        subpath: options.subpath.unwrap_or_default(),
+    })
 }
 
 /// Normalizes a relative path. Returns `None` if the path is absolute or escapes its root.
@@ -257,7 +296,7 @@ fn within_volume(path: &str) -> Option<String> {
 }
 
 /// Parses a `--volumes-from` value, `container` or `container:ro`, into `(container, read_only)`.
-fn parse_volumes_from(text: &str) -> Result<(String, bool), Invalid> {
+pub fn parse_volumes_from(text: &str) -> Result<(String, bool), Invalid> {
     let (container, modes) = text.split_once(':').unwrap_or((text, ""));
     if container.is_empty() {
         return Err(Invalid::bad(format!("malformed volumes-from specification: {text}")));
@@ -306,8 +345,7 @@ impl Mount {
     }
 
     pub fn config_error(&self, text: &str) -> Invalid {
-        let kind = self.kind.as_deref().unwrap_or_default();
-        Invalid::bad(format!("invalid mount config for type \"{kind}\": {text}"))
+        config_error(self.kind.as_deref().unwrap_or_default(), text)
     }
 
     /// Rejects a mount that sets the options of another mount type. `own` names the only options

@@ -81,7 +81,11 @@ fn bind_mounts_reach_the_file_disks_in_and_below_their_sources() {
     cell.create_spec(1, 100, binding("/p:/app:ro /p/data/a:/a:ro /p/database:/app/hidden"));
     let describe = |mount| match mount {
         Mount::Volume(it) => format!("{} {} {}", it.path, it.volume.as_bytes()[0], it.read_only),
-        other @ (Mount::Copy(_) | Mount::Own(_) | Mount::Device(_) | Mount::Secret(_)) => {
+        other @ (Mount::Copy(_)
+        | Mount::Own(_)
+        | Mount::Unknown(_)
+        | Mount::Device(_)
+        | Mount::Secret(_)) => {
             format!("{} copy", other.path())
         }
     };

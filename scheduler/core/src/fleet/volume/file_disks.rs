@@ -69,7 +69,7 @@ impl Fleet {
                 let is_store = self.volume(mount.volume).is_some_and(Volume::holds_pushed_files);
                 mount.pushed_path().filter(|_| is_store)
             }
-            Mount::Own(_) | Mount::Device(_) | Mount::Secret(_) => None,
+            Mount::Own(_) | Mount::Unknown(_) | Mount::Device(_) | Mount::Secret(_) => None,
         }
     }
 
@@ -111,14 +111,16 @@ impl Fleet {
             };
             let live = match &mounts[index] {
                 Mount::Volume(mount) => mount.clone(),
-                copy @ (Mount::Copy(_) | Mount::Own(_) | Mount::Device(_) | Mount::Secret(_)) => {
-                    VolumeMount::of_pushed(
-                        VolumeId::from_bytes([0; 16]),
-                        &source,
-                        copy.path().to_owned(),
-                        true,
-                    )
-                }
+                copy @ (Mount::Copy(_)
+                | Mount::Own(_)
+                | Mount::Unknown(_)
+                | Mount::Device(_)
+                | Mount::Secret(_)) => VolumeMount::of_pushed(
+                    VolumeId::from_bytes([0; 16]),
+                    &source,
+                    copy.path().to_owned(),
+                    true,
+                ),
             };
             for (directory, disk) in
                 disks.iter().filter(|(it, _)| is_within(it, &source) && **it != source)

@@ -100,6 +100,7 @@ impl Fleet {
             }
             Mount::Copy(_)
             | Mount::Own(_)
+            | Mount::Unknown(_)
             | Mount::Volume(_)
             | Mount::Device(_)
             | Mount::Secret(_) => mount,

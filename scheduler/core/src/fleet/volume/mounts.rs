@@ -335,7 +335,11 @@ fn with_volumes(
         return Arc::clone(spec);
     }
     let mounts = spec.mounts().map(|mount| match mount {
-        Mount::Own(_) | Mount::Device(_) | Mount::Copy(_) | Mount::Secret(_) => mount.text(),
+        Mount::Own(_)
+        | Mount::Unknown(_)
+        | Mount::Device(_)
+        | Mount::Copy(_)
+        | Mount::Secret(_) => mount.text(),
         Mount::Volume(mount) => {
             let is_client = mount.link.is_some_and(|link| link.is_client());
             let found =

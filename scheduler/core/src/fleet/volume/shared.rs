@@ -369,6 +369,7 @@ pub(super) fn set_link(spec: &mut ContainerSpec, volume: VolumeId, link: Storage
         }
         other @ (Mount::Volume(_)
         | Mount::Own(_)
+        | Mount::Unknown(_)
         | Mount::Device(_)
         | Mount::Copy(_)
         | Mount::Secret(_)) => other,

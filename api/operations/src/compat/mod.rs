@@ -1,5 +1,7 @@
 //! Released names that berth itself does not use.
 
+pub mod definition;
+
 use crate::streams::{StreamError, Streams};
 use crate::translate::Invalid;
 use crate::translate::container::request::CreateRequest;
