@@ -60,6 +60,16 @@ impl Planner {
         let Some((mut decision, mut ticket)) = decided else {
             return self.refuse(vm, waiting, draft, None);
         };
+        // A refusal lets the next VM of the restart queue start. A moved delta disk would take that turn.
+        if matches!(decision, Decision::Datastore(_))
+            && fleet.is_recovering(vm.id)
+            && draft.items.iter().any(|it| matches!(it.item.decision, Decision::Nowhere(_)))
+        {
+            self.drop_ticket(ticket);
+            self.push(vm, waiting);
+            draft.is_barrier = true;
+            return true;
+        }
         if is_verified && let Err(rejection) = draft.verify(&self.open, vm.id, decision.clone()) {
             self.drop_ticket(ticket);
             if !may_miscount {

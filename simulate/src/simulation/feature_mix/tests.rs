@@ -71,6 +71,8 @@ fn seeds_that_found_rare_bugs_pass() {
         1_017_633_058,
         1_017_635_914,
         1_017_635_918,
+        1_574_302_333,
+        1_574_302_887,
     ] {
         assert_eq!(run(Options { seed, steps: STEPS }, Trace::default()).report.reason, None);
     }

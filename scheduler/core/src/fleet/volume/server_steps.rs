@@ -28,17 +28,15 @@ impl Fleet {
             VmState::Starting { stop: Some(_), .. } | VmState::Running { stop: Some(_), .. } => {
                 None
             }
+            VmState::Pending { .. } if self.is_server_awaited(volume) => None,
             VmState::Pending { .. }
             | VmState::Waiting { .. }
             | VmState::Starting { .. }
             | VmState::Running { .. } => {
                 (!is_needed && !server.is_in_use(now)).then_some(FileServerStep::Stop)
             }
-            // The server keeps its place in the quota for the clients that return after a shutdown.
             VmState::Created | VmState::Exited { .. } if !is_needed => {
-                let is_awaited =
-                    self.volume_users(volume).any(|vm| vm.id != server.id && self.is_frozen(vm.id));
-                (!is_awaited).then_some(FileServerStep::Remove)
+                (!self.is_server_awaited(volume)).then_some(FileServerStep::Remove)
             }
             // Start the stopped file server, unless its restart policy or a failover is about to
             // start it.
@@ -46,5 +44,10 @@ impl Fleet {
                 && !self.is_recovering(server.id))
             .then_some(FileServerStep::Start),
         }
+    }
+
+    /// Whether the file server must keep its place in the quota for clients that return after a shutdown.
+    pub(super) fn is_server_awaited(&self, volume: VolumeId) -> bool {
+        self.volume_users(volume).any(|vm| !vm.spec.is_file_server() && self.is_frozen(vm.id))
     }
 }

@@ -287,6 +287,9 @@ impl Fleet {
             Some((id, VmState::Starting { .. } | VmState::Running { .. })) => {
                 self.stop_container(at, id, None)
             }
+            Some((id, _)) if self.has_safeguards() && self.is_server_awaited(volume) => {
+                self.stop_container(at, id, None)
+            }
             Some((id, _)) => self.remove_container(at, id, true),
         }
     }
