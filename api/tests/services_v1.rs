@@ -130,3 +130,42 @@ fn apply_creates_updates_and_prunes_only_its_own_services() {
         assert_eq!(shop.list("/services", "name").await, ["manual"]);
     });
 }
+
+#[test]
+fn retried_scale_succeeds_and_keeps_a_later_change() {
+    with_networks(1, |cell| async move {
+        let shop = tenant(&cell, "shop").await;
+        shop.v1("POST /services", settings(json!({"name": "web"}))).await.expect(201);
+        let scale = async |key: &str, replicas: u32| {
+            shop.with("idempotency-key", key)
+                .v1("POST /services/web/scale", json!({"replicas": replicas}))
+                .await
+        };
+        scale("first", 1).await.expect(200);
+        scale("second", 0).await.expect(200);
+        assert_eq!(scale("first", 1).await.expect(200)["replicas"], 0);
+        assert_eq!(scale("first", 3).await.json()["code"], "key-reused");
+    });
+}
+
+#[test]
+fn removed_secret_is_hidden_at_once_and_deleted_after_the_rollout() {
+    with_networks(1, |cell| async move {
+        let shop = tenant(&cell, "shop").await;
+        let secret = json!({"name": "key", "data_base64": "eA=="});
+        let old = shop.v1("POST /secrets", secret.clone()).await.expect(201)["id"].take();
+        shop.v1("POST /services", settings(json!({"name": "web", "secrets": [{"name": "key"}]})))
+            .await
+            .expect(201);
+        until_ready(&cell, 2).await;
+        let paced = |ms: u64| settings(json!({"update": {"delay_ms": ms, "monitor_ms": 1}}));
+        shop.v1("PUT /services/web", paced(600_000)).await.expect(200);
+        shop.v1("DELETE /secrets/key", EMPTY).await.expect(204);
+        assert!(shop.list("/secrets", "name").await.is_empty());
+        shop.v1(&format!("GET /secrets/{}", old.as_str().unwrap()), EMPTY).await.expect(404);
+        shop.v1("POST /secrets", secret).await.expect(201);
+        assert_eq!(cell.fleet().secrets().len(), 2);
+        shop.v1("PUT /services/web", paced(0)).await.expect(200);
+        cell.until(|fleet| fleet.secrets().map(|it| &it.name).eq(["key"])).await;
+    });
+}

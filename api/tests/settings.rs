@@ -96,7 +96,6 @@ fn invalid_input_names_the_field_and_changes_nothing() {
             ("endpoints[0].quota.container_vms", json!(-1), 422),
             ("endpoints[0].policy.clusters", json!(["north"]), 404),
             ("clusters[1].failover_clusters", json!(["north"]), 404),
-            ("volume_stores[0].datastore", json!("absent"), 404),
             ("container_networks[0].gateway", json!("10.8.0.1"), 409),
             ("rules[1].endpoint", json!("absent"), 404),
             ("container_networks[0].name", json!("bridge"), 409),
@@ -109,6 +108,9 @@ fn invalid_input_names_the_field_and_changes_nothing() {
             assert_eq!(apply(&cell, "", &body).await.expect(status)["at"], at);
             assert_eq!(get(&cell, "settings").await, before);
         }
+        let store = json!([{"endpoint": "default", "name": "fast", "datastore": "absent"}]);
+        let refused = apply(&cell, "", &json!({"volume_stores": store})).await.expect(404);
+        assert_eq!(refused["at"], "volume_stores[0].datastore");
         let twice = json!({"clusters": [{"name": "a"}, {"name": "a"}]});
         apply(&cell, "", &twice).await.expect_text(409, "also listed at clusters[0]");
         let misspelled = json!({"endpoints": [{"name": "a", "qouta": {}}]});
@@ -258,6 +260,83 @@ fn conditional_put_fails_for_changed_or_missing_object() {
         let headers = [("content-type", "application/json"), ("if-match", etag.as_str())];
         for path in ["/v1/clusters/east", "/v1/clusters/absent", "/v1/endpoints/absent"] {
             http::request(cell.api, "PUT", path, &headers, "{}").await.expect(412);
+        }
+    });
+}
+
+#[test]
+fn prune_removes_an_object_only_with_its_last_set() {
+    with_networks(1, |cell| async move {
+        let prune = async |set: &str, names: &[&str]| {
+            let list = Value::from_iter(names.iter().map(|name| json!({"name": name})));
+            changes(&apply(&cell, &format!("?prune{set}"), &json!({"endpoints": list})).await)
+                .join(", ")
+        };
+        prune("", &["own", "both"]).await;
+        assert_eq!(
+            prune("&set=a", &["a", "both"]).await,
+            "create endpoint a, update endpoint both"
+        );
+        assert_eq!(
+            prune("&set=b", &["b", "both"]).await,
+            "create endpoint b, update endpoint both"
+        );
+        assert_eq!(prune("&set=b", &["b", "both", "default"]).await, "");
+        assert_eq!(prune("", &["own"]).await, "");
+        assert!(changes(&apply(&cell, "?prune", &get(&cell, "settings").await).await).is_empty());
+        assert_eq!(prune("&set=a", &["a"]).await, "update endpoint both");
+        assert_eq!(prune("&set=b", &["b"]).await, "remove endpoint both");
+        assert_eq!(prune("", &["a"]).await, "remove endpoint own");
+    });
+}
+
+#[test]
+fn cell_without_hosts_takes_the_settings_that_need_none_and_names_the_others() {
+    with_cell(0, |cell| async move {
+        cell.until(|fleet| fleet.feature_level() >= berth_model::FeatureLevel::SAFEGUARDS).await;
+        let mut body = settings();
+        body["hosts"] = json!([{"name": "h1", "labels": {"tier": "gold"}}]);
+        body["services"] = json!([{"name": "web", "endpoint": "team", "image": "busybox"}]);
+        body["clusters"][1]["policy"] =
+            json!({"admission": {"mode": "failover-hosts", "hosts": ["h1"]}});
+        apply(&cell, "", &body).await.expect(200);
+        assert_eq!(get(&cell, "endpoints/team").await["quota"]["container_vms"], 9);
+        let waiting = [
+            "cluster west",
+            "host h1",
+            "endpoint team",
+            "volume-store team/fast",
+            "rule team/apart",
+            "service team/web",
+        ];
+        let mut fewer = body.clone();
+        fewer["volume_schedules"] = json!([]);
+        apply(&cell, "?prune", &fewer).await.expect_text(409, "would be removed while");
+        assert_eq!(
+            changes(&apply(&cell, "?prune", &body).await),
+            waiting.map(|it| format!("wait {it}"))
+        );
+    });
+}
+
+#[test]
+fn every_put_has_a_get_whose_response_changes_nothing() {
+    for (path, methods) in berth_api::v1::document().unwrap()["paths"].as_object().unwrap() {
+        assert!(methods["put"].is_null() || methods["get"].is_object(), "{path}");
+    }
+    with_networks(1, |cell| async move {
+        apply(&cell, "", &settings()).await.expect(200);
+        cell.load_busybox().await;
+        cell.created("web", &["sleep"], json!({})).await;
+        let before = get(&cell, "settings").await;
+        for path in [
+            "clusters/east/failover",
+            "clusters/east/cell-balancing",
+            "endpoints/team/disk-limits",
+            "container-vms/web/networks/bridge",
+        ] {
+            put(&cell, path, &get(&cell, path).await).await.expect(200);
+            assert_eq!(get(&cell, "settings").await, before, "{path}");
         }
     });
 }

@@ -21,7 +21,19 @@ impl Client {
         prune: bool,
         options: &WriteOptions,
     ) -> Result<ApplyView, ClientError> {
-        let path = if prune { "/v1/settings/apply?prune=true" } else { "/v1/settings/apply" };
+        self.apply_set(None, settings, prune, options).await
+    }
+
+    /// Like [`Client::apply_settings`]. The listed objects join the named set, and `prune` removes only its objects.
+    pub async fn apply_set(
+        &self,
+        set: Option<&str>,
+        settings: &Value,
+        prune: bool,
+        options: &WriteOptions,
+    ) -> Result<ApplyView, ClientError> {
+        let set = set.map(|it| format!("&set={}", crate::options::segment(it))).unwrap_or_default();
+        let path = &format!("/v1/settings/apply?prune={prune}{set}");
         self.write(Method::POST, path, options, Some(settings)).await
     }
 }

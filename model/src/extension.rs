@@ -129,6 +129,8 @@ settings! {
     Certificates(Arc<Certificates>): SAFEGUARDS for [Record::Cell];
     Signing(Signing): SAFEGUARDS for [Record::Cell];
     ClockJump(ClockJump): SAFEGUARDS for [Record::Cell];
+    /// The named sets of `berth apply` that list the object.
+    AppliedSets(Arc<BTreeSet<String>>): SAFEGUARDS for [_];
 }
 
 impl Setting {
@@ -209,6 +211,10 @@ impl Extension {
 
     pub fn applied(&self) -> bool {
         self.get(SettingKind::Applied).is_some()
+    }
+
+    pub fn applied_sets(&self) -> BTreeSet<String> {
+        value!(self, AppliedSets).map(|it| BTreeSet::clone(it)).unwrap_or_default()
     }
 
     pub fn cell_balancing(&self) -> CellBalancing {

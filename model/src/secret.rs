@@ -24,7 +24,7 @@ pub const MOUNTED_BYTES_MAX: usize = 4 << 20;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Secret {
     pub id: SecretId,
-    /// Unique among the endpoint's objects of the same kind.
+    /// Unique among the endpoint's objects of the same kind. Empty once the object is removed.
     pub name: String,
     pub content: Content,
     pub updated_at: Timestamp,
@@ -104,6 +104,11 @@ pub enum SecretCommand {
 }
 
 impl Secret {
+    /// Whether a client has removed the object, which remains only for the old tasks of a rollout.
+    pub fn is_removed(&self) -> bool {
+        self.name.is_empty()
+    }
+
     pub const fn kind(&self) -> SecretKind {
         self.content.kind()
     }

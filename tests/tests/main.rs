@@ -52,6 +52,7 @@ mod smoke;
 mod soak;
 mod stories;
 mod tenants;
+mod terraform;
 mod tidy;
 mod trust;
 mod volume_jobs;

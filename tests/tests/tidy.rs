@@ -3,6 +3,7 @@
 //!
 //! The rules are described in CONTRIBUTING.md. Each failure names the file and the rule.
 
+mod cycles;
 mod wording;
 
 use std::collections::{BTreeMap, BTreeSet};

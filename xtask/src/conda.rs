@@ -14,6 +14,12 @@ use crate::steps::print_progress;
 /// Returns the path of the program `name`, and fetches it on first use. The rest of the package is
 /// discarded.
 pub fn program(cache: &Cache, package: &str, version: &str, name: &str) -> Result<PathBuf> {
+    file(cache, package, version, &format!("bin/{name}"))
+}
+
+/// Like [`program`], for any `path` in the package.
+pub fn file(cache: &Cache, package: &str, version: &str, path: &str) -> Result<PathBuf> {
+    let name = Path::new(path).file_name().unwrap_or_default();
     let entry = Path::new(package).join(version);
     if !cache.path(&entry).is_dir() {
         print_progress(&format!("fetching {package} {version} (into the cache, not installed)"));
@@ -22,7 +28,7 @@ pub fn program(cache: &Cache, package: &str, version: &str, name: &str) -> Resul
             let prefix = work.path().join("prefix");
             let mut create = installer(&format!("{package}={version}"), &prefix, work.path())?;
             succeed(create.stdout(Stdio::from(std::io::stderr())))?;
-            fs::copy(prefix.join("bin").join(name), folder.join(name))?;
+            fs::copy(prefix.join(path), folder.join(name))?;
             Ok(())
         })?;
     }

@@ -29,6 +29,7 @@ mod release;
 mod seaweedfs;
 mod steps;
 mod suites;
+mod terraform;
 mod test;
 mod tools;
 mod up;

@@ -64,7 +64,7 @@ pub async fn containers(
 
 fn is_down(vm: &ContainerVm) -> bool {
     match &vm.state {
-        VmState::Created | VmState::Exited { .. } => !vm.is_restarting(),
+        VmState::Created | VmState::Exited { .. } => !vm.is_returning(),
         VmState::Pending { .. }
         | VmState::Waiting { .. }
         | VmState::Starting { .. }

@@ -19,7 +19,8 @@ pub fn find<'a>(
     name_or_id: &str,
 ) -> Result<&'a Secret, OperationError> {
     let by_id = name_or_id.parse().ok().and_then(|id| view.fleet.secret(id));
-    let by_id = by_id.filter(|it| it.meta.endpoint == view.endpoint && it.kind() == kind);
+    let by_id = by_id
+        .filter(|it| it.meta.endpoint == view.endpoint && it.kind() == kind && !it.is_removed());
     if let Some(found) = by_id.or_else(|| view.fleet.secret_named(view.endpoint, kind, name_or_id))
     {
         return Ok(found);
@@ -38,7 +39,7 @@ pub fn find<'a>(
 
 /// Returns the endpoint's secrets or configs, ordered by name.
 pub fn list(view: &View, kind: SecretKind) -> impl Iterator<Item = &Secret> {
-    view.fleet.secrets_of(view.endpoint).filter(move |it| it.kind() == kind)
+    view.fleet.secrets_of(view.endpoint).filter(move |it| it.kind() == kind && !it.is_removed())
 }
 
 pub async fn create(

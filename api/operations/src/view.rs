@@ -35,7 +35,7 @@ impl<'a> Target<'a> {
     /// Returns the container's host, or an error if the container is not running.
     pub fn running_on(self) -> Result<&'a Host, OperationError> {
         let Target { view, vm, name } = self;
-        if vm.is_restarting() {
+        if vm.is_returning() {
             return Err(OperationError::conflict(format!(
                 "Container {} is restarting, wait until the container is running",
                 vm.id

@@ -115,7 +115,9 @@ fn failure_domain_outlasts_a_put_of_an_older_client_and_is_exported_with_host_la
         apply(json!({"clusters": plain, "hosts": [{"name": "host-2"}]})).await.expect(200);
         assert_eq!(client.policy("main").await.unwrap().policy.failure_domain, None);
         assert!(!client.host("host-2").await.unwrap().meta.labels.contains_key("grade"));
-        apply(json!({"hosts": [{"name": "host-9"}]})).await.expect_text(404, "join the host first");
+        apply(json!({"hosts": [{"name": "host-9"}]}))
+            .await
+            .expect_text(200, "host-9 has not joined");
     });
 }
 

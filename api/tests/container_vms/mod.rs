@@ -1,5 +1,6 @@
 //! Container operations through `/v1`, and their agreement with the Docker API.
 
+mod labels;
 mod lifecycle;
 mod options;
 mod streams;

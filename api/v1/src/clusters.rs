@@ -160,6 +160,25 @@ pub const OPERATIONS: &[Operation] = &[
         handler: handler!(delete),
     },
     Operation {
+        verb: HttpMethod::Get,
+        path: "/v1/clusters/{cluster}/failover",
+        id: "getFailoverClusters",
+        needs: RequiredAccess::Cell(Access::Viewer),
+        tag: "clusters",
+        summary: "Get the clusters to which the cluster's container VMs may fail over.",
+        parameters: &[&[NAME], READ],
+        body: None,
+        answers: &[ResponseSpec {
+            status: 200,
+            summary: "The settings, as a body for `PUT`.",
+            content: &[Content::Json(schema_of::<FailoverRequest>)],
+            etag: true,
+        }],
+        problems: &[],
+        links: &[],
+        handler: handler!(get_failover),
+    },
+    Operation {
         verb: HttpMethod::Put,
         path: "/v1/clusters/{cluster}/failover",
         id: "putFailoverClusters",
@@ -270,4 +289,13 @@ async fn put_failover(call: Call) -> Result<HttpResponse, Problem> {
     let fleet = newest(&call.api);
     let view = show::cluster(&fleet, fleet.cluster(cluster).ok_or_else(|| gone("cluster"))?);
     Ok(write_response(StatusCode::OK, &revision(&fleet, fleet.index()).0, &view))
+}
+
+async fn get_failover(call: Call) -> Result<HttpResponse, Problem> {
+    let reading = reading(&call).await?;
+    let fleet = &reading.fleet;
+    let mut view = FailoverRequest::default();
+    view.clusters =
+        show::cluster(fleet, lookup::cluster(fleet, call.path("cluster"))?).failover_clusters;
+    Ok(read_response(&call, &reading, &revision(fleet, fleet.index()).0, &view))
 }

@@ -179,6 +179,25 @@ pub const OPERATIONS: &[Operation] = &[
         handler: handler!(patch_docker),
     },
     Operation {
+        verb: HttpMethod::Get,
+        path: "/v1/endpoints/{endpoint}/disk-limits",
+        id: "getDiskLimits",
+        needs: RequiredAccess::Endpoint(Access::Viewer),
+        tag: "endpoints",
+        summary: "Get the disk limits of the endpoint's new container VMs.",
+        parameters: &[&[NAME], READ],
+        body: None,
+        answers: &[ResponseSpec {
+            status: 200,
+            summary: "The settings, as a body for `PUT`.",
+            content: &[Content::Json(schema_of::<DiskLimitsView>)],
+            etag: true,
+        }],
+        problems: &[],
+        links: &[],
+        handler: handler!(get_disk_limits),
+    },
+    Operation {
         verb: HttpMethod::Put,
         path: "/v1/endpoints/{endpoint}/disk-limits",
         id: "putDiskLimits",
@@ -436,4 +455,12 @@ async fn delete(call: Call) -> Result<HttpResponse, Problem> {
     let api = &call.api;
     write.submit_if(api, EndpointId::SYSTEM, "remove endpoint", condition, remove).await?;
     Ok(HttpResponse::NoContent().finish())
+}
+
+async fn get_disk_limits(call: Call) -> Result<HttpResponse, Problem> {
+    let reading = reading(&call).await?;
+    let fleet = &reading.fleet;
+    let endpoint = lookup::own_endpoint(&call.caller, fleet, call.path("endpoint"))?;
+    let view = DiskLimitsView::from(endpoint.extension.disk_limits());
+    Ok(read_response(&call, &reading, &revision(fleet, fleet.index()).0, &view))
 }

@@ -183,7 +183,7 @@ async fn list(call: Call, kind: SecretKind) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let owner = lookup::owner_filter(&call, &reading.fleet)?;
     let list = Page::in_background(&call, &reading.fleet, move |page, fleet| {
-        let of_kind = fleet.secrets().filter(|it| it.kind() == kind);
+        let of_kind = fleet.secrets().filter(|it| it.kind() == kind && !it.is_removed());
         page.of_named(
             fleet,
             of_kind.filter(|it| owner.is_none_or(|owner| owner == it.meta.endpoint)),
@@ -245,7 +245,11 @@ async fn rotate(call: Call) -> Result<HttpResponse, Problem> {
 
 fn find<'a>(call: &Call, fleet: &'a Fleet, kind: SecretKind) -> Result<&'a Secret, Problem> {
     let text = call.path(noun(kind));
-    let by_id = text.parse().ok().and_then(|id| fleet.secret(id)).filter(|it| it.kind() == kind);
+    let by_id = text
+        .parse()
+        .ok()
+        .and_then(|id| fleet.secret(id))
+        .filter(|it| it.kind() == kind && !it.is_removed());
     let by_id = by_id.filter(|it| call.caller.reaches(it.meta.endpoint));
     let named = |owner, name: &str| fleet.secret_named(owner, kind, name);
     by_id.map_or_else(|| lookup::by_name(&call.caller, fleet, noun(kind), text, named), Ok)

@@ -109,6 +109,7 @@ impl CommandBody {
             CommandBody::Recovery(_) => "recovery",
             CommandBody::Protection(_) => "protection",
             CommandBody::Credential(_) => "credential",
+            CommandBody::LabelContainer { .. } => "label_container",
             CommandBody::Secret(_) => "secret",
         }
     }
@@ -129,6 +130,7 @@ impl CommandBody {
             | CommandBody::ReplaceRule { .. }
             | CommandBody::Reserve(_)
             | CommandBody::Extend { .. }
+            | CommandBody::LabelContainer { .. }
             | CommandBody::RenameContainer { .. }
             | CommandBody::UpdateContainer { .. }
             | CommandBody::VisitContainer { .. }
@@ -225,6 +227,7 @@ impl CommandBody {
         if let CommandBody::Recovery(_)
         | CommandBody::Protection(_)
         | CommandBody::Credential(_)
+        | CommandBody::LabelContainer { .. }
         | CommandBody::ChangeSettings {
             record: Record::Cell | Record::Host(_) | Record::Datastore(_) | Record::Volume(_),
             ..

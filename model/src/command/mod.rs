@@ -557,6 +557,13 @@ pub enum CommandBody {
     Recovery(Box<crate::recovery::RecoveryCommand>),
     Protection(Box<crate::protection::ProtectionCommand>),
     Credential(Box<crate::auth::credentials::CredentialCommand>),
+    /// Sets labels of a container VM, or with `None` removes them. The labels of its spec, which Docker
+    /// clients see, change only with `in_spec`.
+    LabelContainer {
+        id: ContainerId,
+        labels: BTreeMap<String, Option<String>>,
+        in_spec: bool,
+    },
 }
 
 impl CommandBody {

@@ -164,6 +164,15 @@ impl ContainerVm {
         }
     }
 
+    /// Whether the container is between two runs without a client's request: for its restart policy, a
+    /// failover, a cold migration or its host's reboot.
+    pub fn is_returning(&self) -> bool {
+        let starts = matches!(self.state, VmState::Waiting { .. } | VmState::Starting { .. });
+        self.is_restarting()
+            || starts && self.restarts.pause_ms > 0
+            || self.extension.quota_claim().is_some()
+    }
+
     /// Returns the labels that placement rules match: the VM's `/v1` labels or, if there are none,
     /// its Docker labels.
     pub fn labels(&self) -> &BTreeMap<String, String> {
@@ -392,7 +401,7 @@ pub struct ContainerSpec {
     pub health: Option<Box<HealthCheck>>,
     pub log: LogDriver,
     /// The verbatim body of the Docker create request, kept for `docker inspect`. `docker update`
-    /// rewrites it. Empty if the container VM was created through `/v1`.
+    /// rewrites it. For other clients, it has only the settings that the other fields do not show.
     pub docker_request: String,
 }
 

@@ -311,6 +311,10 @@ pub struct UlimitRequest {
 #[schemars(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct ContainerVmPatch {
+    /// Labels to set, or with `null` to remove. Cannot be combined with other fields.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(schema_with = "bounds::label_changes")]
+    pub labels: BTreeMap<String, Option<String>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = bounds::CPU_MAX))]
     pub cpu_millis: Option<u64>,

@@ -16,7 +16,7 @@ pub struct ApplyView {
 /// A change to one object.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ObjectChangeView {
-    /// `create`, `update`, `replace` or `remove`.
+    /// `create`, `update`, `replace` or `remove`. Or `wait`, if the object needs hosts that have not joined.
     pub action: String,
     /// The kind of object, such as `cluster` or `volume-store`.
     pub kind: String,

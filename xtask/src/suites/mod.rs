@@ -2,7 +2,7 @@
 //!
 //! This module prepares images and programs. `tests/suites/run.py` fetches the suites, runs them
 //! and counts the results. With `--data`, the external data sets are run instead; see [`data`].
-//! The suite `openapi` tests generated clients of `/v1`, and starts its own cells.
+//! The suites `openapi`, for generated clients of `/v1`, and `terraform` start their own cells.
 
 mod data;
 
@@ -28,6 +28,10 @@ pub fn run(install: bool, arguments: Vec<OsString>) -> Result<()> {
         suite.arg(Workspace::find()?.root.join("tests/suites/openapi/main.py")).args(options);
         return succeed(suite.envs(crate::test::environment(install)?));
     }
+    if arguments == ["terraform"] {
+        return terraform(install);
+    }
+    let is_all = arguments.is_empty();
     let mut steps = Steps::new();
     let apt = Apt::new(install);
     let cache = Cache::open()?;
@@ -45,5 +49,11 @@ pub fn run(install: bool, arguments: Vec<OsString>) -> Result<()> {
     suites.arg(Workspace::find()?.root.join("tests/suites/run.py"));
     suites.arg("--cache").arg(cache.path("suites")).arg("--images").arg(images).args(arguments);
     suites.env("PATH", std::env::join_paths(folders)?).env("DOCKER_REGISTRY", registry);
-    succeed(&mut suites)
+    let result = succeed(&mut suites);
+    if is_all { result.and(terraform(install)) } else { result }
+}
+
+fn terraform(install: bool) -> Result<()> {
+    let mut test = command(std::env::current_exe()?);
+    succeed(test.arg("test").args((!install).then_some("--no-install")).arg(crate::terraform::TEST))
 }

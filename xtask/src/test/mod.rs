@@ -199,6 +199,9 @@ fn run(
             if selected.iter().any(|test| test.contains(" placement_api::")) {
                 environment.push(schemathesis()?);
             }
+            if selected.iter().any(|test| test.contains(crate::terraform::TEST)) {
+                environment.extend(crate::terraform::prepare(&Cache::open()?)?);
+            }
             if selected.contains(seaweedfs::TEST) {
                 let program = seaweedfs::prepare(&Cache::open()?)?;
                 environment.push((seaweedfs::VARIABLE.to_owned(), program.into()));

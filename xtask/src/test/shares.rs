@@ -109,9 +109,9 @@ pub static SHARES: [Share; 12] = [
     },
     Share {
         name: "installed",
-        minutes: 6,
+        minutes: 7,
         parts: &[tests("installed", "", Tests::Listed(INSTALLED))],
-        covers: "cli/src/setup/ cli/src/daemon/ auth/ pki/ clock signing join",
+        covers: "cli/src/setup/ cli/src/daemon/ auth/ pki/ clock signing join translate/",
         required_by: "",
     },
 ];
@@ -162,7 +162,7 @@ const WORKLOADS: &[&str] = &[
 pub const INTERFACES: &[&str] =
     &["berth-node::power_cut", "berth-node::real_guest", "rolling_upgrade::", seaweedfs::TEST];
 
-const INSTALLED: &[&str] = &["installed::", "random_user::installed::"];
+const INSTALLED: &[&str] = &["installed::", "random_user::installed::", crate::terraform::TEST];
 
 const SERVICES: &[&str] = &["services::"];
 

@@ -8,6 +8,7 @@ use berth_api_operations::containers::logs::{Log, LogQuery};
 use berth_api_operations::containers::output::ClientGone;
 use berth_api_operations::outcome;
 use berth_api_operations::streams::StreamError;
+use berth_api_operations::translate::container::{log, read_request};
 use berth_api_operations::translate::time;
 use berth_model::{ContainerVm, Timestamp, VmState};
 use std::time::Duration;
@@ -33,7 +34,7 @@ pub async fn logs(call: Call) -> Result<Answer, DockerError> {
         stderr,
         raw,
         timestamps: call.query.truth("timestamps"),
-        details: call.query.truth("details"),
+        details: call.query.truth("details").then(|| details(vm)),
         by_line: true,
         since_ns,
         until_ns,
@@ -79,4 +80,10 @@ async fn await_short_run(call: &Call, vm: &ContainerVm) -> bool {
     // If the container is still running after the timeout, the client gets the log so far.
     let _ = tokio::time::timeout(rest, ended).await;
     true
+}
+
+fn details(vm: &ContainerVm) -> String {
+    let options = read_request(vm).host_config.and_then(|it| it.log_config?.config);
+    let mut text = form_urlencoded::Serializer::new(String::new());
+    text.extend_pairs(log::attributes(&options.unwrap_or_default(), vm)).finish().replace('&', ",")
 }

@@ -20,9 +20,8 @@ pub struct OutputOptions {
     /// Whether to omit Docker's stream frames, as for terminal output.
     pub raw: bool,
     pub timestamps: bool,
-    /// Whether to prefix each line with the log driver's attributes and a space. No driver stores
-    /// attributes, so only the space is added.
-    pub details: bool,
+    /// The log driver's attributes, which precede each line.
+    pub details: Option<String>,
     /// Whether to send one frame per line, as for logs, instead of one frame per write.
     pub by_line: bool,
     /// Output written before this time, in nanoseconds since 1970, is omitted.
@@ -83,11 +82,10 @@ impl OutputSink for Output {
             return Ok(());
         }
         let at = || time::show_ns(time_ns);
-        let prefix = match (self.output_options.timestamps, self.output_options.details) {
-            (false, false) => None,
-            (false, true) => Some(String::new()),
-            (true, false) => Some(at()),
-            (true, true) => Some(at() + " "),
+        let prefix = match (self.output_options.timestamps, &self.output_options.details) {
+            (false, details) => details.clone(),
+            (true, None) => Some(at()),
+            (true, Some(details)) => Some(format!("{} {details}", at())),
         };
         let data = match prefix {
             Some(text) => lines.times.stamp(&text, &data).into(),

@@ -21,5 +21,8 @@ pub async fn one(call: Call) -> Result<Answer, DockerError> {
 }
 
 async fn save(call: &Call, names: &[String]) -> Result<Answer, DockerError> {
+    if call.query.all("platform").len() > 1 {
+        return Err(DockerError::bad("multiple platform parameters not supported; specify one"));
+    }
     Ok(answer::tar(images::save::save(call, names, call.query.all("platform")).await?))
 }

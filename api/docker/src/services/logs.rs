@@ -52,7 +52,7 @@ fn respond(
         stderr: call.query.truth("stderr"),
         raw: tty,
         timestamps: call.query.truth("timestamps"),
-        details: call.query.truth("details"),
+        details: call.query.truth("details").then(String::new),
         since_ns: time::parse_ns("since", call.query.text("since"))?,
         ..OutputOptions::default()
     };
@@ -105,7 +105,7 @@ fn format_line(options: &OutputOptions, service: ServiceId, line: TaskLine) -> O
     if options.timestamps {
         prefix = time::show_ns(line.time_ns) + " ";
     }
-    if options.details {
+    if options.details.is_some() {
         let (node, task) = (line.host.map(|host| host.to_string()).unwrap_or_default(), line.task);
         prefix +=
             &format!("{NODE_ID_LABEL}={node},{SERVICE_ID_LABEL}={service},{TASK_ID_LABEL}={task} ");

@@ -41,7 +41,7 @@ pub async fn signal(
     // A container that is waiting to restart has no process to signal, so stop it whatever the
     // signal, which prevents its next run.
     if signal == SIGKILL || vm.is_restarting() {
-        if !vm.is_restarting() {
+        if !vm.is_returning() {
             by_id.running_on()?;
         }
         let order = StopOrder { signal: SIGKILL, grace_seconds: Some(0) };

@@ -302,7 +302,7 @@ pub fn default_stop(vm: &ContainerVm) -> StopOrder {
 
 /// Whether the container is running or about to run.
 pub fn can_stop(vm: &ContainerVm) -> bool {
-    outcome::is_up(&vm.state) || matches!(vm.state, VmState::Waiting { .. }) || vm.is_restarting()
+    outcome::is_up(&vm.state) || matches!(vm.state, VmState::Waiting { .. }) || vm.is_returning()
 }
 
 /// Submits a stop command and waits until the container has stopped.
@@ -344,7 +344,7 @@ pub async fn remove(
     force: bool,
     with_volumes: bool,
 ) -> Result<(), OperationError> {
-    if (outcome::is_up(&vm.state) || vm.is_restarting()) && !force {
+    if (outcome::is_up(&vm.state) || vm.is_returning()) && !force {
         let status = match container::status(vm) {
             status @ ("paused" | "restarting") => status,
             _ => "running",

@@ -101,8 +101,10 @@ pub async fn disconnect(
     let (network, name) = of_container(view, vm, network)?;
     let nics = vm.spec.network.attachments().map_or(&[][..], |attached| attached.nics.as_slice());
     if !nics.iter().any(|nic| nic.network == network) {
+        // Docker Engine has two wordings, and Terraform matches this one.
+        let article = if vm.state.charged().is_some() { "" } else { "the " };
         return Err(OperationError::forbidden(format!(
-            "container {} is not connected to network {name}",
+            "container {} is not connected to {article}network {name}",
             vm.id
         )));
     }

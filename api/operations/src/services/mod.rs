@@ -29,7 +29,7 @@ use serde_json::Value;
 /// The step of a request that removes a service; see [`Context::submit_step`].
 pub const REMOVE_STEP: &str = "remove service";
 const CREATE_STEP: &str = "create service";
-const UPDATE_STEP: &str = "update service";
+pub const UPDATE_STEP: &str = "update service";
 const ROLL_BACK_STEP: &str = "roll back service";
 
 /// Fails if the cell does not support services yet.

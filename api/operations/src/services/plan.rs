@@ -133,7 +133,7 @@ fn translate(
     }
     let objects = EndpointObjects {
         networks: view.networks(),
-        secrets: view.fleet.secrets_of(view.endpoint).collect(),
+        secrets: view.fleet.secrets_of(view.endpoint).filter(|it| !it.is_removed()).collect(),
         hosts: view.fleet.hosts_allowed(view.endpoint).collect(),
     };
     let draft = Draft::new(request, &objects);

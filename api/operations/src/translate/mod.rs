@@ -1,8 +1,8 @@
 //! Translates between Docker's API types and berth's model. This module is pure.
 //!
 //! [`container`], [`image`], [`network`] and [`volume`] each parse the requests for that object and
-//! render it as Docker Engine does. `/v1` converts its settings to this notation, so that
-//! both APIs create the same container VM. The other modules parse small formats.
+//! render it as Docker Engine does. [`container::spec`] builds a spec from a definition.
+//! The other modules parse small formats.
 //!
 //! Guarantees: an unrecognized value is an error that names the value.
 //!

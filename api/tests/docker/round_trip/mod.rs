@@ -2,6 +2,7 @@
 //! connect accept the output of inspect.
 
 mod samples;
+mod services;
 
 use crate::cell::{Cell, http, node, with_networks};
 use berth_api::translate::fields::{CONTAINER_CREATE, Field, NETWORK_CREATE, Rule, VOLUME_CREATE};

@@ -7,7 +7,7 @@ pub type Groups = Vec<Vec<Value>>;
 
 /// Turns each member of `fields` into a group of alternative request fragments, one for each value
 /// that the member lists.
-fn each(fields: &Value, wrap: impl Fn(Value) -> Value) -> Groups {
+pub fn each(fields: &Value, wrap: impl Fn(Value) -> Value) -> Groups {
     let group = |(name, values): (&String, &Value)| {
         values.as_array().unwrap().iter().map(|value| wrap(json!({name: value}))).collect()
     };

@@ -5,18 +5,19 @@ use super::{ONE, container};
 use crate::api::newest;
 use crate::call::Call;
 use crate::errors::{OPERATION_PROBLEMS, Problem, ProblemKind};
-use crate::operation::{Body, HttpMethod, Operation, handler, schema_of};
-use crate::parameter::{CHANGE, Parameter};
-use crate::request::WriteRequest;
+use crate::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
+use crate::parameter::{CHANGE, Parameter, READ};
+use crate::request::{WriteRequest, read_response, reading};
+use crate::revision::revision;
 use crate::{lookup, show};
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
 use berth_api_operations::access::RequiredAccess;
 use berth_api_operations::containers::change;
 use berth_api_operations::networks::connect;
-use berth_api_operations::translate::container::{confinement, signal, update};
+use berth_api_operations::translate::container::{confinement, read_request, signal, update};
 use berth_model::Access;
-use berth_model::command::ContainerUpdate;
+use berth_model::command::{CommandBody, ContainerUpdate};
 use berth_model::view::{
     ContainerVmPatch, NicRequest, RenameRequest, RestartKind, SignalRequest, bounds,
 };
@@ -33,7 +34,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "patchContainerVm",
         needs: RequiredAccess::Endpoint(Access::Operator),
         tag: "container-vms",
-        summary: "Change a container VM's limits or restart policy. A running one keeps the size of its VM.",
+        summary: "Change a container VM's limits, restart policy or labels. A running one keeps the size of its VM.",
         parameters: &[&[container("worker")], CHANGE],
         body: Some(Body {
             schema: schema_of::<ContainerVmPatch>,
@@ -110,6 +111,25 @@ pub const OPERATIONS: &[Operation] = &[
         handler: handler!(send_signal),
     },
     Operation {
+        verb: HttpMethod::Get,
+        path: "/v1/container-vms/{container}/networks/{network}",
+        id: "getContainerVmNic",
+        needs: RequiredAccess::Endpoint(Access::Viewer),
+        tag: "container-vms",
+        summary: "Get the settings of a container VM's NIC on a network.",
+        parameters: &[&[container("worker"), network("front")], READ],
+        body: None,
+        answers: &[ResponseSpec {
+            status: 200,
+            summary: "The settings, as a body for `PUT`.",
+            content: &[Content::Json(schema_of::<NicRequest>)],
+            etag: true,
+        }],
+        problems: &[ProblemKind::Ambiguous],
+        links: &[],
+        handler: handler!(get_nic),
+    },
+    Operation {
         verb: HttpMethod::Put,
         path: "/v1/container-vms/{container}/networks/{network}",
         id: "connectContainerVm",
@@ -144,9 +164,21 @@ pub const OPERATIONS: &[Operation] = &[
 ];
 
 async fn patch(call: Call) -> Result<HttpResponse, Problem> {
-    let body: ContainerVmPatch = call.body()?;
+    let mut body: ContainerVmPatch = call.body()?;
     let selected = Selected::own(&call).await?;
     let vm = selected.vm();
+    let labels = std::mem::take(&mut body.labels);
+    if !labels.is_empty() {
+        if body != ContainerVmPatch::default() {
+            return Err(Problem::contradiction("labels", "change them in a request of their own"));
+        }
+        // Docker clients replace a container whose labels are not those that they have sent.
+        let (id, in_spec) = (vm.id, read_request(vm).image.is_none());
+        selected
+            .submit(&call.api, "label", CommandBody::LabelContainer { id, labels, in_spec })
+            .await?;
+        return respond(&call.api, id, StatusCode::OK);
+    }
     let restart = body.restart.map(|restart| match (restart.policy, restart.max_retries) {
         (RestartKind::OnFailure, most) => Ok(RestartPolicy::OnFailure { most }),
         (_, Some(_)) => {
@@ -227,11 +259,15 @@ async fn send_signal(call: Call) -> Result<HttpResponse, Problem> {
 }
 
 async fn attach(call: Call) -> Result<HttpResponse, Problem> {
-    let options = super::definition::nic(&call.body_or_default::<NicRequest>()?)?;
+    let request: NicRequest = call.body_or_default()?;
+    let options = super::definition::nic(&request)?;
     let Selected { context, view, id, .. } = Selected::own(&call).await?;
     lookup::require_endpoint(view.endpoint, "network")?;
     let network = view.network(call.path("network")).map_err(|error| call.problem(error))?;
-    if view.fleet.container(id).is_some_and(|vm| network.has(vm)) {
+    if let Some(vm) = view.fleet.container(id).filter(|vm| network.has(vm)) {
+        if show::nic(&view.fleet, vm, network.name) == Some(request) {
+            return respond(&call.api, id, StatusCode::OK);
+        }
         let detail =
             format!("the container VM is already attached to {}; detach it first", network.name);
         return Err(Problem::new(ProblemKind::Conflict, detail));
@@ -249,4 +285,13 @@ async fn detach(call: Call) -> Result<HttpResponse, Problem> {
         connect::disconnect(&context, &view, call.path("network"), &id.to_string()).await;
     disconnected.map_err(|error| call.problem(error.forbidden_as_conflict()))?;
     respond(&call.api, id, StatusCode::OK)
+}
+
+async fn get_nic(call: Call) -> Result<HttpResponse, Problem> {
+    let reading = reading(&call).await?;
+    let fleet = &reading.fleet;
+    let vm = lookup::container_vm(&call.caller, fleet, call.path("container"))?;
+    let view = show::nic(fleet, vm, call.path("network"))
+        .ok_or_else(|| Problem::not_found("the container VM is not attached to this network"))?;
+    Ok(read_response(&call, &reading, &revision(fleet, fleet.index()).0, &view))
 }

@@ -8,9 +8,9 @@ use crate::call::Call;
 use crate::clusters::ONE;
 use crate::errors::{Problem, ProblemKind, gone};
 use crate::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
-use crate::parameter::{Parameter, WRITE};
+use crate::parameter::{Parameter, READ, WRITE};
 use crate::policies::set_cell_balancing;
-use crate::request::{WriteRequest, reading, write_response};
+use crate::request::{WriteRequest, read_response, reading, write_response};
 use crate::revision::revision;
 use crate::{lookup, show};
 use actix_web::HttpResponse;
@@ -32,6 +32,9 @@ const PLAN: ResponseSpec = ResponseSpec {
     content: &[Content::Json(schema_of::<CellPlanView>)],
     etag: false,
 };
+
+const CLUSTER: Parameter =
+    Parameter::path("cluster", bounds::NAME, "Name or id of a cluster.", "main");
 
 pub const OPERATIONS: &[Operation] = &[
     Operation {
@@ -63,16 +66,32 @@ pub const OPERATIONS: &[Operation] = &[
         handler: handler!(apply),
     },
     Operation {
+        verb: HttpMethod::Get,
+        path: "/v1/clusters/{cluster}/cell-balancing",
+        id: "getCellBalancing",
+        needs: RequiredAccess::Cell(Access::Viewer),
+        tag: "clusters",
+        summary: "Get the cluster's settings for balancing between clusters and datastores.",
+        parameters: &[&[CLUSTER], READ],
+        body: None,
+        answers: &[ResponseSpec {
+            status: 200,
+            summary: "The settings, as a body for `PUT`.",
+            content: &[Content::Json(schema_of::<CellBalancingView>)],
+            etag: true,
+        }],
+        problems: &[],
+        links: &[],
+        handler: handler!(get_settings),
+    },
+    Operation {
         verb: HttpMethod::Put,
         path: "/v1/clusters/{cluster}/cell-balancing",
         id: "putCellBalancing",
         needs: RequiredAccess::Cell(Access::Admin),
         tag: "clusters",
         summary: "Replace the cluster's settings for balancing between clusters and between datastores.",
-        parameters: &[
-            &[Parameter::path("cluster", bounds::NAME, "Name or id of a cluster.", "main")],
-            WRITE,
-        ],
+        parameters: &[&[CLUSTER], WRITE],
         body: Some(Body { schema: schema_of::<CellBalancingView>, required: true, example: "{}" }),
         answers: &[ONE],
         problems: &[ProblemKind::Conflict, ProblemKind::LowSpace],
@@ -178,4 +197,11 @@ async fn put_settings(call: Call) -> Result<HttpResponse, Problem> {
     let fleet = newest(&call.api);
     let view = show::cluster(&fleet, fleet.cluster(cluster).ok_or_else(|| gone("cluster"))?);
     Ok(write_response(StatusCode::OK, &revision(&fleet, fleet.index()).0, &view))
+}
+
+async fn get_settings(call: Call) -> Result<HttpResponse, Problem> {
+    let reading = reading(&call).await?;
+    let fleet = &reading.fleet;
+    let view = show::cluster(fleet, lookup::cluster(fleet, call.path("cluster"))?).cell_balancing;
+    Ok(read_response(&call, &reading, &revision(fleet, fleet.index()).0, &view))
 }

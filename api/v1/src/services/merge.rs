@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 /// The members that identify a mount, a network or a port in its list.
-const IDENTITY: [&str; 5] = ["Type", "Source", "Target", "TargetPort", "Protocol"];
+const IDENTITY: [&str; 4] = ["Type", "Target", "TargetPort", "Protocol"];
 
 /// Applies the difference between `shown` and `wanted` to `stored`. Null means absent.
 pub fn merge(stored: &Value, shown: &Value, wanted: &Value) -> Value {

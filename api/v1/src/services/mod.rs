@@ -27,7 +27,7 @@ use berth_model::service::Service;
 use berth_model::view::{
     ListView, ScaleRequest, ServiceRequest, ServiceSettings, ServiceView, TaskView,
 };
-use berth_model::{Access, ServiceId};
+use berth_model::{Access, CommandBody, Extension, Record, ServiceId};
 use berth_scheduler::Fleet;
 
 const SUMMARY: &str = "Id, name, or `endpoint/name` where the name is not unique.";
@@ -241,7 +241,10 @@ async fn put(call: Call) -> Result<HttpResponse, Problem> {
     let (request, fleet) = (call.body::<ServiceSettings>()?, reading(&call).await?.fleet);
     let service = find(&call, &fleet)?;
     let (context, view) = WriteRequest::read(&call).scope(&call, &fleet, service.meta.endpoint);
-    let version = expected_version(&call, &fleet, service)?;
+    let version = expected_version(&call, &fleet, service)?.or(Some(service.version()));
+    if is_repeated(&call, &fleet, service).await? {
+        return respond(&call, service.id, StatusCode::OK, Vec::new());
+    }
     let spec = settings::document(&view, service.name(), &request, Some(service))?;
     let updated =
         services::update(&context, &view, service, version, spec, images::credentials(None)).await;
@@ -254,7 +257,7 @@ async fn scale(call: Call) -> Result<HttpResponse, Problem> {
     let (context, view) = WriteRequest::read(&call).scope(&call, &fleet, service.meta.endpoint);
     // The other settings are sent again, and must not overwrite a concurrent update.
     let version = expected_version(&call, &fleet, service)?.or(Some(service.version()));
-    if replicas == service.spec.replicas {
+    if replicas == service.spec.replicas || is_repeated(&call, &fleet, service).await? {
         return respond(&call, service.id, StatusCode::OK, Vec::new());
     }
     let mut spec = DockerSpec::stored(&service.spec.document);
@@ -262,6 +265,22 @@ async fn scale(call: Call) -> Result<HttpResponse, Problem> {
     let (spec, credentials) = (spec.document(), images::credentials(None));
     let updated = services::update(&context, &view, service, version, spec, credentials).await;
     respond(&call, service.id, StatusCode::OK, updated.map_err(|error| call.problem(error))?)
+}
+
+/// Whether an earlier attempt of this request has updated the service. The update's command depends on
+/// the current spec, so a retry may build another. An empty command therefore records the request itself.
+async fn is_repeated(call: &Call, fleet: &Fleet, service: &Service) -> Result<bool, Problem> {
+    let (write, body) = (WriteRequest::read(call), call.body::<serde_json::Value>()?);
+    let step = format!("update {} with {body}", service.id);
+    if write.has_done(fleet, services::UPDATE_STEP) {
+        return Ok(write.has_done(fleet, &step));
+    }
+    if call.text("Idempotency-Key").is_some() {
+        let (record, set) = (Record::Service(service.id), Extension::EMPTY);
+        let empty = CommandBody::ChangeSettings { record, set, remove: Vec::new() };
+        write.submit(&call.api, service.meta.endpoint, &step, empty).await?;
+    }
+    Ok(false)
 }
 
 async fn roll_back(call: Call) -> Result<HttpResponse, Problem> {

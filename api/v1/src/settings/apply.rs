@@ -4,59 +4,87 @@ use super::bodies::{ClusterBody, EndpointBody, Named, Owned, Settings};
 use super::export::{self, Key, Kind, Objects};
 use super::objects;
 use super::plan::{Plan, within};
+use super::sets::Scope;
+use super::waiting::Waiting;
 use crate::errors::{Problem, ProblemKind, gone};
 use crate::request::WriteRequest;
 use crate::{container_networks, show, volume_schedules, volume_stores};
 use berth_model::command::CommandBody;
 use berth_model::service::ServiceCommand;
-use berth_model::view::{ApplyView, ContainerNetworkRequest, SYSTEM_ENDPOINT};
+use berth_model::view::{ApplyView, ContainerNetworkRequest, ObjectChangeView, SYSTEM_ENDPOINT};
 use berth_model::volume::default_store_of;
-use berth_model::{
-    ClusterId, EndpointId, FeatureLevel, NetworkId, PortRange, Record, RuleKind, Setting,
-};
+use berth_model::{ClusterId, EndpointId, FeatureLevel, NetworkId, PortRange, Record, RuleKind};
 use berth_scheduler::Fleet;
 use std::collections::BTreeMap;
 use std::mem::take;
 
 /// Returns the commands that make `fleet` match `settings`, and the changes that they make.
-/// Leaves only the services in `settings`, which are counted as unchanged.
+/// Leaves only the services in `settings`.
 pub fn plan(
     fleet: &Fleet,
     write: &WriteRequest,
     settings: &mut Settings,
-    prune: bool,
-) -> Result<(Plan, ApplyView), Problem> {
-    if fleet.feature_level() < FeatureLevel::EXTENSIONS {
+    scope: &Scope,
+) -> Result<(Plan, Report), Problem> {
+    let needed =
+        if scope.set.is_some() { FeatureLevel::SAFEGUARDS } else { FeatureLevel::EXTENSIONS };
+    if fleet.feature_level() < needed {
         let detail = "some schedulers run an older release, which cannot record the objects that \
                       an apply creates; upgrade them first";
         return Err(Problem::new(ProblemKind::NotSupported, detail));
     }
     let listed = positions(settings)?;
-    if prune && listed.is_empty() {
+    if scope.prune && listed.is_empty() {
         let detail = "prune: the input has no objects, so every applied object would be removed; \
                       list at least one object";
         return Err(Problem::new(ProblemKind::Contradiction, detail));
     }
-    let before = export::objects(fleet)?;
+    let before = export::with_sets(fleet)?;
     let is_pruned = |key: &Key, record: &Record| {
-        prune && !listed.contains_key(key) && fleet.extension(record).applied()
+        !listed.contains_key(key) && scope.removes(fleet.extension(record))
     };
     let records =
         before.iter().filter_map(|(key, object)| Some((key.clone(), object.record.clone()?)));
     let pruned = records.filter(|(key, record)| is_pruned(key, record)).collect();
     let plan = Plan::new(fleet, write, String::new());
-    let mut apply = Apply { plan, fleet, before: &before, listed: &listed, pruned };
+    let mut apply = Apply { plan, fleet, before: &before, listed: &listed, pruned, scope };
+    let waiting = Waiting::take(fleet, settings);
+    if let (Some(removed), Some(first)) = (apply.pruned.keys().next(), waiting.first()) {
+        let detail = format!(
+            "prune: {removed} would be removed while {first} waits for a host; join the hosts \
+             first, or apply without pruning"
+        );
+        return Err(Problem::new(ProblemKind::Conflict, detail));
+    }
     apply.all(settings)?;
+    apply.update_sets()?;
 
-    let changes = export::changes(&before, &export::objects(&apply.plan.fleet)?);
-    let unchanged = listed.keys().filter(|key| !changes.contains_key(*key)).count();
-    let view = ApplyView {
-        cell: show::cell_name(fleet),
-        dry_run: false,
-        changes: changes.into_values().collect(),
-        unchanged: u32::try_from(unchanged).unwrap_or(u32::MAX),
-    };
-    Ok((apply.plan, view))
+    let changes = export::changes(&before, &export::with_sets(&apply.plan.fleet)?);
+    Ok((apply.plan, Report { changes, waiting, listed: listed.into_keys().collect() }))
+}
+
+pub struct Report {
+    pub changes: BTreeMap<Key, ObjectChangeView>,
+    pub waiting: Waiting,
+    listed: Vec<Key>,
+}
+
+impl Report {
+    pub fn view(self, fleet: &Fleet, dry_run: bool) -> ApplyView {
+        let Report { changes, waiting: Waiting(waiting), listed } = self;
+        let unchanged =
+            listed.iter().filter(|it| !changes.contains_key(it) && !waiting.contains_key(it));
+        let unchanged = u32::try_from(unchanged.count()).unwrap_or(u32::MAX);
+        let waiting = waiting
+            .iter()
+            .map(|(key, why)| key.change("wait", vec![export::effect("reason", why)]));
+        ApplyView {
+            cell: show::cell_name(fleet),
+            dry_run,
+            changes: changes.into_values().chain(waiting).collect(),
+            unchanged,
+        }
+    }
 }
 
 /// Returns the path of each object in the request body. Refuses duplicates.
@@ -96,6 +124,7 @@ struct Apply<'a> {
     before: &'a Objects,
     listed: &'a BTreeMap<Key, String>,
     pruned: BTreeMap<Key, Record>,
+    scope: &'a Scope,
 }
 
 impl Apply<'_> {
@@ -253,19 +282,30 @@ impl Apply<'_> {
         key: &Key,
         commands: impl FnOnce(&mut Plan) -> Result<Record, Problem>,
     ) -> Result<(), Problem> {
-        let marks = self
-            .before
-            .get(key)
-            .and_then(|it| it.record.as_ref())
-            .is_none_or(|it| self.fleet.extension(it).applied());
+        let (fleet, scope) = (self.fleet, self.scope);
+        let old =
+            self.before.get(key).and_then(|it| it.record.as_ref()).map(|it| fleet.extension(it));
         self.change(key, |plan| {
             let record = commands(plan)?;
-            if !marks {
+            if old.is_some_and(|it| !it.applied()) {
                 return Ok(());
             }
-            let (set, remove) = (Setting::Applied.into(), Vec::new());
-            plan.push(CommandBody::ChangeSettings { record, set, remove })
+            plan.push(scope.mark(record, old.map(|it| it.applied_sets()).unwrap_or_default(), true))
         })
+    }
+
+    /// Adds the listed objects to the set. A prune takes the others out of it.
+    fn update_sets(&mut self) -> Result<(), Problem> {
+        let scope = self.scope;
+        for (key, object) in self.before.iter().filter(|_| scope.set.is_some()) {
+            let Some(record) = object.record.clone() else { continue };
+            let now = self.plan.fleet.extension(&record);
+            if now.applied() {
+                let mark = scope.mark(record, now.applied_sets(), self.listed.contains_key(key));
+                self.change(key, |plan| plan.push(mark))?;
+            }
+        }
+        Ok(())
     }
 
     /// Plans commands for an object, and locates their problems in the request body.

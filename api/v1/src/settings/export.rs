@@ -57,6 +57,15 @@ pub struct Key {
 }
 
 impl Key {
+    pub fn change(&self, action: &str, fields: Vec<FieldChangeView>) -> ObjectChangeView {
+        ObjectChangeView {
+            action: action.to_owned(),
+            kind: self.kind.name().to_owned(),
+            name: self.name.clone(),
+            fields,
+        }
+    }
+
     pub fn named(kind: Kind, name: &str) -> Key {
         Key { kind, name: name.to_owned() }
     }
@@ -77,6 +86,23 @@ pub struct Object {
     /// `None` for a host, which an apply neither creates nor removes.
     pub record: Option<Record>,
     settings: Value,
+}
+
+/// Adds the sets of each object to its settings, so that a plan shows their changes.
+pub fn with_sets(fleet: &Fleet) -> Result<Objects, Problem> {
+    let mut all = objects(fleet)?;
+    for Object { record, settings } in all.values_mut() {
+        let sets = record.as_ref().map(|it| fleet.extension(it).applied_sets());
+        if let Some(sets) = sets.filter(|it| !it.is_empty()) {
+            settings["sets"] = json!(sets);
+        }
+    }
+    Ok(all)
+}
+
+/// Returns an effect of a change that is not a setting.
+pub fn effect(field: &str, text: &str) -> FieldChangeView {
+    FieldChangeView { field: field.to_owned(), before: None, after: Some(json!(text).to_string()) }
 }
 
 pub type Objects = BTreeMap<Key, Object>;
@@ -201,12 +227,8 @@ pub fn changes(before: &Objects, after: &Objects) -> BTreeMap<Key, ObjectChangeV
             before: old.get(field).cloned(),
             after: new.get(field).cloned(),
         });
-        let view = ObjectChangeView {
-            action: action.to_owned(),
-            kind: key.kind.name().to_owned(),
-            name: key.name.clone(),
-            fields: changed.filter(|field| field.before != field.after).collect(),
-        };
+        let view =
+            key.change(action, changed.filter(|field| field.before != field.after).collect());
         Some((key.clone(), view))
     };
     keys.into_iter().filter_map(change).collect()

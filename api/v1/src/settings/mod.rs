@@ -7,6 +7,8 @@
 //! | `plan` | commands that are checked on a copy of the fleet before any is submitted |
 //! | `objects` | the commands for one object |
 //! | `apply` | the order of the commands for a whole input, and pruning |
+//! | `sets` | the objects that an input may prune |
+//! | `waiting` | the objects that need hosts which have not joined |
 //! | `services` | the changes to services, which follow the commands |
 
 mod apply;
@@ -15,12 +17,14 @@ mod export;
 pub mod objects;
 pub mod plan;
 mod services;
+mod sets;
+mod waiting;
 
 use super::api::in_background;
 use super::call::Call;
 use super::errors::{Problem, ProblemKind};
 use super::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
-use super::parameter::{Parameter, ParameterType, READ};
+use super::parameter::{Parameter, ParameterType, READ, named};
 use super::request::{WriteRequest, read_response, reading};
 use super::revision::revision;
 use actix_web::HttpResponse;
@@ -62,8 +66,9 @@ pub const OPERATIONS: &[Operation] = &[
             Parameter::query(
                 "prune",
                 ParameterType::Truth,
-                "Remove the objects that an earlier apply created and that are not listed.",
+                "Remove the set's objects that an apply created and that are not listed.",
             ),
+            named("set", "Name of the set to which the listed objects belong.", "research"),
         ]],
         body: Some(Body {
             schema: schema_of::<Settings>,
@@ -82,6 +87,7 @@ pub const OPERATIONS: &[Operation] = &[
             ProblemKind::Conflict,
             ProblemKind::Contradiction,
             ProblemKind::InUse,
+            ProblemKind::ConditionFailed,
             ProblemKind::NotSupported,
             ProblemKind::Unconfirmed,
             ProblemKind::RollCall,
@@ -118,6 +124,7 @@ async fn post(call: Call) -> Result<HttpResponse, Problem> {
     let write = WriteRequest::read(&call);
     let mut settings: Settings = call.body()?;
     let (dry_run, prune) = (call.flag("dry_run"), call.flag("prune"));
+    let scope = sets::Scope { set: call.text("set").map(str::to_owned), prune };
     let permit = call.api.query_permit().await?;
     let fleet = reading(&call).await?.fleet;
     let is_disarmed = |name: &String| {
@@ -128,20 +135,17 @@ async fn post(call: Call) -> Result<HttpResponse, Problem> {
         .iter()
         .filter(|it| it.body.availability.as_ref().is_some_and(|it| it.armed == Some(true)));
     let still_disarmed = armed.map(|it| it.name.clone()).filter(is_disarmed).collect();
-    let (plan, mut view, listed) = in_background(move || {
+    let (plan, mut report, listed, scope) = in_background(move || {
         let _permit = permit;
-        let planned = apply::plan(&fleet, &write, &mut settings, prune);
-        planned.map(|(plan, view)| (plan, view, settings.services))
+        let planned = apply::plan(&fleet, &write, &mut settings, &scope);
+        planned.map(|(plan, report)| (plan, report, settings.services, scope))
     })
     .await??;
-    let changed = services::plan(&call, Arc::new(plan.fleet.clone()), listed).await?;
-    for change in &changed {
-        view.changes.extend_from_slice(&change.views);
-        view.unchanged = view.unchanged.saturating_sub(1);
-    }
+    let changed = services::plan(&call, Arc::new(plan.fleet.clone()), listed, &mut report).await?;
+    let view = report.view(&plan.fleet, dry_run);
     if !dry_run {
         plan.submit(&call.api, None).await?;
-        services::submit(&call, changed).await?;
+        services::submit(&call, changed, &scope).await?;
     }
-    Ok(HttpResponse::Ok().json(Applied { view: ApplyView { dry_run, ..view }, still_disarmed }))
+    Ok(HttpResponse::Ok().json(Applied { view, still_disarmed }))
 }

@@ -1,10 +1,11 @@
 //! The services of an apply. They are created and updated after all other objects, by the operations
 //! that pull their images.
 
-use super::apply::owner;
+use super::apply::{Report, owner};
 use super::bodies::Owned;
 use super::export::{self, Key, Kind, Objects};
 use super::plan::within;
+use super::sets::Scope;
 use crate::api::newest;
 use crate::call::Call;
 use crate::errors::Problem;
@@ -12,10 +13,9 @@ use crate::request::WriteRequest;
 use crate::services::settings::document;
 use crate::{images, show};
 use berth_api_operations::services;
-use berth_model::command::CommandBody;
 use berth_model::service::ServiceSpec;
-use berth_model::view::{ObjectChangeView, ServiceSettings};
-use berth_model::{EndpointId, Record, Setting};
+use berth_model::view::ServiceSettings;
+use berth_model::{EndpointId, Record};
 use berth_scheduler::Fleet;
 use serde_json::Value;
 use std::sync::Arc;
@@ -28,7 +28,8 @@ pub struct ServiceChange {
     name: String,
     /// The service's spec in Docker's notation.
     spec: Value,
-    pub views: Vec<ObjectChangeView>,
+    /// The version into which the settings were merged.
+    version: Option<u64>,
 }
 
 /// Checks the services against `fleet`, which has the apply's other changes. Omits unchanged services.
@@ -36,11 +37,12 @@ pub async fn plan(
     call: &Call,
     fleet: Arc<Fleet>,
     listed: Vec<Owned<ServiceSettings>>,
+    report: &mut Report,
 ) -> Result<Vec<ServiceChange>, Problem> {
     let mut changes = Vec::new();
     for (position, service) in listed.into_iter().enumerate() {
         let at = format!("{}[{position}]", Kind::Service.list());
-        let change = plan_one(call, &fleet, &at, service).await;
+        let change = plan_one(call, &fleet, &at, service, report).await;
         changes.extend(change.map_err(|problem| within(&at, problem))?);
     }
     Ok(changes)
@@ -51,30 +53,52 @@ async fn plan_one(
     fleet: &Arc<Fleet>,
     at: &str,
     Owned { name, endpoint, body }: Owned<ServiceSettings>,
+    report: &mut Report,
 ) -> Result<Option<ServiceChange>, Problem> {
     let owner = owner(fleet, &endpoint)?;
     let current = fleet.service_named(owner, &name);
-    if current.is_some_and(|it| show::service_spec(fleet, owner, &it.spec) == body) {
+    let key = Key::owned(Kind::Service, &endpoint, &name);
+    if report.waiting.0.contains_key(&key)
+        || current.is_some_and(|it| show::service_spec(fleet, owner, &it.spec) == body)
+    {
         return Ok(None);
     }
     let (context, view) = WriteRequest::read(call).scope(call, fleet, owner);
     let spec = document(&view, &name, &body, current)?;
     let planned = services::dry_run(&context, &view, current, spec.clone()).await;
     let planned = planned.map_err(|error| Problem::of(fleet, error))?;
-    let key = Key::owned(Kind::Service, &endpoint, &name);
     let object =
         |spec: &ServiceSpec| (key.clone(), export::service(fleet, owner, planned.id, spec));
     let before: Objects = current.map(|it| object(&it.spec)).into_iter().collect();
     let after = Objects::from([object(&planned.spec)]);
-    let views: Vec<_> = export::changes(&before, &after).into_values().collect();
-    let is_changed = !views.is_empty();
-    Ok(is_changed.then(|| ServiceChange { at: at.to_owned(), owner, name, spec, views }))
+    let Some(mut change) = export::changes(&before, &after).remove(&key) else { return Ok(None) };
+    let new = &planned.spec.template;
+    if let Some(old) = current.map(|it| &it.spec.template).filter(|old| old.id != new.id) {
+        change.fields.push(export::effect("tasks", "replaced by a rollout"));
+        if old.image != new.image && old.image_reference == new.image_reference {
+            change.fields.push(export::effect("image_id", &format!("sha256:{}", new.image)));
+        }
+    }
+    change.fields.extend(planned.warnings.iter().map(|it| export::effect("warning", it)));
+    change.fields.extend(report.changes.remove(&key).into_iter().flat_map(|it| it.fields));
+    report.changes.insert(key, change);
+    Ok(Some(ServiceChange {
+        at: at.to_owned(),
+        owner,
+        name,
+        spec,
+        version: current.map(|it| it.version()),
+    }))
 }
 
-pub async fn submit(call: &Call, changes: Vec<ServiceChange>) -> Result<(), Problem> {
+pub async fn submit(
+    call: &Call,
+    changes: Vec<ServiceChange>,
+    scope: &Scope,
+) -> Result<(), Problem> {
     for change in changes {
         let at = change.at.clone();
-        submit_one(call, change).await.map_err(|problem| {
+        submit_one(call, change, scope).await.map_err(|problem| {
             let detail = format!(
                 "{problem}; the objects before this service were applied, and a repeated request \
                  applies the rest"
@@ -85,18 +109,17 @@ pub async fn submit(call: &Call, changes: Vec<ServiceChange>) -> Result<(), Prob
     Ok(())
 }
 
-async fn submit_one(call: &Call, change: ServiceChange) -> Result<(), Problem> {
-    let ServiceChange { owner, name, spec, .. } = change;
+async fn submit_one(call: &Call, change: ServiceChange, scope: &Scope) -> Result<(), Problem> {
+    let ServiceChange { owner, name, spec, version, .. } = change;
     let (write, fleet) = (WriteRequest::read(call), newest(&call.api));
     let ((context, view), credentials) =
         (write.scope(call, &fleet, owner), images::credentials(None));
     if let Some(service) = fleet.service_named(owner, &name) {
-        let updated = services::update(&context, &view, service, None, spec, credentials).await;
+        let updated = services::update(&context, &view, service, version, spec, credentials).await;
         return updated.map(drop).map_err(|error| call.problem(error));
     }
     let created = services::create(&context, &view, spec, credentials).await;
     let (id, _) = created.map_err(|error| call.problem(error))?;
-    let (record, set) = (Record::Service(id), Setting::Applied.into());
-    let mark = CommandBody::ChangeSettings { record, set, remove: Vec::new() };
+    let mark = scope.mark(Record::Service(id), Default::default(), true);
     write.submit(&call.api, EndpointId::SYSTEM, "mark service", mark).await.map(drop)
 }

@@ -27,6 +27,7 @@ pub use reservation::{decision, demand, place, reservation, victim};
 pub use rule::{rule, rule_spec, selector};
 pub use service::{secret, service, service_in_full, task};
 pub use service_spec::service_spec;
+pub use spec::nic;
 pub use supply::{condition, datastore, host, host_conditions, is_drained, networks};
 pub use token::token;
 pub use volume::{volume, volume_schedule, volume_store};

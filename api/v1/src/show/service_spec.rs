@@ -47,7 +47,9 @@ pub fn service_spec(fleet: &Fleet, owner: EndpointId, spec: &ServiceSpec) -> Ser
         settings.ports.push(port);
     }
     for mount in &spec.template.secrets {
-        let Some(secret) = fleet.secret(mount.secret) else { continue };
+        let Some(secret) = fleet.secret(mount.secret).filter(|it| !it.is_removed()) else {
+            continue;
+        };
         match secret.kind() {
             SecretKind::Secret => settings.secrets.push(file(secret, "/run/secrets", mount)),
             SecretKind::Config => settings.configs.push(file(secret, "", mount)),

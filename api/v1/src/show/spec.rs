@@ -16,7 +16,7 @@ use berth_model::network::{LinkTarget, Nic, Protocol, PublishedPort};
 use berth_model::view::{
     ContainerVmOptions, ContainerVmRequest, DemandRequest, DeviceRequest, HaRequest,
     HealthCheckRequest, LogRequest, MountKind, MountRequest, NetworkAttachment, NetworkKind,
-    PortProtocol, PortRequest, RestartKind, RestartRequest, UlimitRequest,
+    NicRequest, PortProtocol, PortRequest, RestartKind, RestartRequest, UlimitRequest,
 };
 use berth_model::volume::Mount;
 use berth_model::{ContainerSpec, ContainerVm, RestartPolicy};
@@ -66,6 +66,7 @@ fn base(fleet: &Fleet, vm: &ContainerVm) -> ContainerVmRequest {
     let spec = &vm.spec;
     let is_published = spec.network.attachments().is_some_and(|it| !it.ports.is_empty());
     let mut labels = spec.labels.clone();
+    labels.extend(vm.meta.labels.clone());
     labels.remove(RESERVATION_LABEL);
     ContainerVmRequest {
         image: spec.image_reference.clone(),
@@ -222,6 +223,13 @@ fn chosen_nics(spec: &ContainerSpec) -> impl Iterator<Item = &Nic> {
 
 pub fn network_name(fleet: &Fleet, nic: &Nic) -> String {
     fleet.network(nic.network).map_or_else(|| nic.network.to_string(), |it| it.name.clone())
+}
+
+/// Returns the settings of the NIC on the network with this name or id.
+pub fn nic(fleet: &Fleet, vm: &ContainerVm, network: &str) -> Option<NicRequest> {
+    let is_named =
+        |it: &&Nic| network_name(fleet, it) == network || network.parse().ok() == Some(it.network);
+    chosen_nics(&vm.spec).find(is_named).map(|it| attachment(fleet, it).nic)
 }
 
 fn attachment(fleet: &Fleet, stored: &Nic) -> NetworkAttachment {

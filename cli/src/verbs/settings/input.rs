@@ -4,6 +4,7 @@ use super::KINDS;
 use super::syntax::{self, EXPANDED_MAX, SyntaxError};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use berth_client::view::{ProblemView, SYSTEM_ENDPOINT};
+use berth_model::{Bytes, notation};
 use serde_json::{Map, Value};
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -100,7 +101,15 @@ impl Input {
                 bail!("{here}: name: {key} is also defined at {first}; remove one");
             }
         }
-        self.lists.entry(list).or_default().push((Value::Object(members), origin));
+        let mut object = Value::Object(members);
+        if let Err(field) = read_sizes(&mut object) {
+            bail!(
+                "{}: {}: expected bytes, or a size such as 512Mi",
+                self.place(&origin, &field),
+                &field[1..]
+            );
+        }
+        self.lists.entry(list).or_default().push((object, origin));
         Ok(())
     }
 
@@ -145,6 +154,21 @@ impl Input {
         let File { name, text } = &self.files[origin.file];
         place(name, syntax::line_of(text, &format!("{}{field}", origin.path)))
     }
+}
+
+/// Converts sizes with units to the numbers that the API takes. Fails with the path of an invalid size.
+fn read_sizes(value: &mut Value) -> Result<(), String> {
+    for (index, item) in value.as_array_mut().into_iter().flatten().enumerate() {
+        read_sizes(item).map_err(|path| format!("[{index}]{path}"))?;
+    }
+    for (name, member) in value.as_object_mut().into_iter().flatten() {
+        if let Some(text) = member.as_str().filter(|_| name.contains("_bytes")) {
+            *member = notation::size(text, Bytes(1)).ok_or_else(|| format!(".{name}"))?.0.into();
+        } else if !name.ends_with("labels") {
+            read_sizes(member).map_err(|path| format!(".{name}{path}"))?;
+        }
+    }
+    Ok(())
 }
 
 fn place(name: &str, line: Option<usize>) -> String {

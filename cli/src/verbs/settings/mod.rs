@@ -15,6 +15,9 @@ use serde_json::Value;
 
 use std::path::PathBuf;
 
+/// Errors have the status 1, and wrong usage 2.
+const DRIFT_STATUS: i32 = 3;
+
 /// Each kind of object in a file, with the name of its list in the API.
 const KINDS: [(&str, &str); 8] = [
     ("cluster", "clusters"),
@@ -34,7 +37,7 @@ const KINDS: [(&str, &str); 8] = [
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
     berth apply -f cell.yaml --dry-run\n  \
-    berth apply -f settings --prune")]
+    berth apply -f settings --set web-team --prune")]
 pub struct ApplyArguments {
     /// File, directory, or `-` for standard input (repeatable). Subdirectories are not read.
     #[arg(long = "file", short = 'f', value_name = "FILE|DIR", required = true)]
@@ -42,7 +45,13 @@ pub struct ApplyArguments {
     /// Print the changes without making them.
     #[arg(long)]
     dry_run: bool,
-    /// Remove the objects that an earlier apply created and that the input no longer lists.
+    /// Like --dry-run, but exit with status 3 if the cell differs from the input.
+    #[arg(long)]
+    check: bool,
+    /// Name of this set of files, such as a team's. Each set is pruned separately.
+    #[arg(long, value_name = "NAME")]
+    set: Option<String>,
+    /// Remove the set's objects that an earlier apply created and that the input no longer lists.
     #[arg(long)]
     prune: bool,
     #[command(flatten)]
@@ -62,11 +71,11 @@ pub struct ExportArguments {
 }
 
 pub async fn apply(arguments: ApplyArguments) -> Result<()> {
-    let ApplyArguments { files, dry_run, prune, connection } = arguments;
+    let ApplyArguments { files, dry_run, check, set, prune, connection } = arguments;
     let input = Input::read(&files)?;
-    let options = WriteOptions { dry_run, ..WriteOptions::NONE };
+    let options = WriteOptions { dry_run: dry_run || check, ..WriteOptions::NONE };
     let (client, body) = (connection.client()?, input.body());
-    let view = match client.apply_settings(&body, prune, &options).await {
+    let view = match client.apply_set(set.as_deref(), &body, prune, &options).await {
         Ok(view) => view,
         Err(error) => {
             let located = error.problem().and_then(|problem| input.locate(problem));
@@ -77,7 +86,11 @@ pub async fn apply(arguments: ApplyArguments) -> Result<()> {
     match connection.output {
         Format::Table => output::text(&diff(&view)),
         Format::Json | Format::Yaml => output::structured(connection.output, &view),
+    }?;
+    if check && !view.changes.is_empty() {
+        std::process::exit(DRIFT_STATUS);
     }
+    Ok(())
 }
 
 fn diff(view: &ApplyView) -> String {
@@ -90,8 +103,13 @@ fn diff(view: &ApplyView) -> String {
         }
     }
     let outcome = if view.dry_run { "to change" } else { "changed" };
-    lines.push(format!("{} {outcome}, {} unchanged\n", view.changes.len(), view.unchanged));
-    lines.join("\n")
+    let waiting = view.changes.iter().filter(|it| it.action == "wait").count();
+    lines.push(format!("{} {outcome}, {} unchanged", view.changes.len() - waiting, view.unchanged));
+    lines.extend(
+        (waiting > 0)
+            .then(|| format!("{waiting} not applied in full: join the hosts, and apply again")),
+    );
+    lines.join("\n") + "\n"
 }
 
 pub async fn export(ExportArguments { connection }: ExportArguments) -> Result<()> {

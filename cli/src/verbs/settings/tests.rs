@@ -125,3 +125,14 @@ fn plain_scalars_follow_yaml_1_2() {
     let values = json!(["on", "22:22", "0755", "1_000", 16, true, null, 1.5]);
     assert_eq!(body, json!({"rules": [{"name": "no", "1": values}]}));
 }
+
+#[test]
+fn sizes_with_units_become_bytes_except_in_labels() {
+    let text = "kind: rule\nmemory_bytes: 512Mi\nlabels: {a_bytes: 1k}\nmounts:\n- size_bytes: ";
+    let expected = json!({"rules": [{
+        "memory_bytes": 512 << 20, "labels": {"a_bytes": "1k"}, "mounts": [{"size_bytes": 1536}],
+    }]});
+    assert_eq!(read(format!("{text}1.5 KiB")).unwrap().body(), expected);
+    let error = read(format!("{text}1,5G")).err().unwrap();
+    assert!(error.starts_with("a.yaml:5: mounts[0].size_bytes: expected"), "{error}");
+}

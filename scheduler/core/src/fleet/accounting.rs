@@ -111,6 +111,16 @@ impl Fleet {
         }
     }
 
+    /// Replaces a container VM by one with other labels, and counts it for the rules that now match.
+    pub(super) fn put_relabelled(&mut self, after: ContainerVm) {
+        let after = Arc::new(after);
+        let Some(before) = self.containers.insert(after.id, Arc::clone(&after)) else { return };
+        self.hash.take(hash::container_creation(&before));
+        self.hash.add(hash::container_creation(&after));
+        self.account_container(&before, None, Way::Out);
+        self.account_container(&after, None, Way::In);
+    }
+
     pub(super) fn drop_container(&mut self, at: ApplyContext, id: ContainerId) {
         let Some(vm) = self.containers.remove(&id) else { return };
         self.hash.take(hash::container_creation(&vm));

@@ -476,7 +476,12 @@ impl Fleet {
             }
             CommandBody::UndrainCluster { cluster } => self.undrain_cluster(at, cluster),
             CommandBody::Relocate(relocation) => self.relocate(at, *relocation),
-            CommandBody::Service(command) => self.apply_service(at, *command),
+            CommandBody::Service(command) => {
+                self.apply_service(at, *command).inspect(|_| self.collect_secrets(at.endpoint))
+            }
+            CommandBody::LabelContainer { id, labels, in_spec } => {
+                self.label_container(at, id, &labels, in_spec)
+            }
             CommandBody::Protection(command) => self.apply_protection(at, *command),
             CommandBody::Credential(command) => self.apply_credential(at, *command),
             CommandBody::Recovery(command) => self.apply_recovery(at, *command),

@@ -1,6 +1,6 @@
 //! Secrets and configs.
 //!
-//! Guarantees: the data of an object never changes, and an object that is in use cannot be removed.
+//! Guarantees: the data of an object never changes, and stays for as long as a container may need it.
 //!
 //! Does not: encrypt or decrypt. Apply never sees a key.
 
@@ -39,7 +39,7 @@ impl Fleet {
         self.secrets.values().map(AsRef::as_ref)
     }
 
-    /// Returns the secrets and then the configs that an endpoint owns, ordered by name.
+    /// Returns the secrets and then the configs that an endpoint owns, ordered by name. Removed objects come first.
     pub fn secrets_of(&self, endpoint: EndpointId) -> impl Iterator<Item = &Secret> {
         let from = self.names.secrets.range((endpoint, SecretKind::Secret, String::new())..);
         let own = from.take_while(move |((owner, ..), _)| *owner == endpoint);
@@ -53,6 +53,7 @@ impl Fleet {
         name: &str,
     ) -> Option<&Secret> {
         self.secret(*self.names.secrets.get(&(endpoint, kind, name.to_owned()))?)
+            .filter(|it| !it.is_removed())
     }
 
     pub(super) fn apply_secret(&mut self, at: ApplyContext, command: SecretCommand) -> Answer {
@@ -84,7 +85,11 @@ impl Fleet {
                     let what = format!("{} {}", secret.kind().name_kind(), secret.name);
                     return Err(Rejection::InUse { what, by });
                 }
-                self.take_secret(id);
+                if self.has_safeguards() && self.is_needed_by_rollout(secret) {
+                    self.put_secret(Secret { name: String::new(), ..secret.clone() });
+                } else {
+                    self.take_secret(id);
+                }
             }
         }
         Ok(Change::SecretChanged)
@@ -114,7 +119,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// Checks that a container VM or service of the endpoint `owner` may have this mount.
+    /// Checks that a container VM or service of the endpoint `owner` may have this mount. A removed
+    /// object passes, so that a failed rollout can still roll back.
     pub(super) fn check_secret_mount(
         &self,
         owner: EndpointId,
@@ -153,8 +159,31 @@ impl Fleet {
 
     /// Names one object that keeps the secret or config from being removed.
     pub fn secret_user(&self, secret: &Secret) -> Option<String> {
-        let mut uses = self.secret_uses(secret.meta.endpoint);
+        let mut uses = self.secret_uses(secret.meta.endpoint, !self.has_safeguards());
         uses.find(|(id, ..)| *id == secret.id).map(|(_, kind, name)| format!("{kind} {name}"))
+    }
+
+    /// An unfinished rollout replaces a failed task of the previous template with an equal one.
+    fn is_needed_by_rollout(&self, secret: &Secret) -> bool {
+        let owner = secret.meta.endpoint;
+        let rolling = self
+            .services_of(owner)
+            .filter(|it| it.rollout.as_ref().is_some_and(|it| it.completed_at.is_none()));
+        rolling
+            .flat_map(|it| it.specs())
+            .flat_map(|it| &it.template.secrets)
+            .any(|it| it.secret == secret.id)
+            || self.secret_uses(owner, true).any(|(id, ..)| id == secret.id)
+    }
+
+    /// Deletes the data of the endpoint's removed objects that no task needs any more.
+    pub(super) fn collect_secrets(&mut self, owner: EndpointId) {
+        let removed = self.secrets_of(owner).take_while(|it| it.is_removed());
+        for id in
+            Vec::from_iter(removed.filter(|it| !self.is_needed_by_rollout(it)).map(|it| it.id))
+        {
+            self.take_secret(id);
+        }
     }
 
     pub(super) fn remove_unused_secrets(&mut self, at: ApplyContext) {
@@ -162,7 +191,8 @@ impl Fleet {
         if all.is_empty() {
             return;
         }
-        let used: BTreeSet<SecretId> = self.secret_uses(at.endpoint).map(|(id, ..)| id).collect();
+        let used: BTreeSet<SecretId> =
+            self.secret_uses(at.endpoint, true).map(|(id, ..)| id).collect();
         for id in all.into_iter().filter(|id| !used.contains(id)) {
             self.take_secret(id);
         }
@@ -170,14 +200,18 @@ impl Fleet {
 
     /// Returns each mount of an endpoint with the kind and name of its user. A task that has left its
     /// slot never starts again, so it does not count.
-    fn secret_uses(&self, owner: EndpointId) -> impl Iterator<Item = (SecretId, NameKind, &str)> {
+    fn secret_uses(
+        &self,
+        owner: EndpointId,
+        with_tasks: bool,
+    ) -> impl Iterator<Item = (SecretId, NameKind, &str)> {
         let of_services = self.services_of(owner).flat_map(|service| {
             let mounts = service.spec.template.secrets.iter();
             mounts.map(move |mount| (mount.secret, NameKind::Service, service.name()))
         });
-        let may_start = self.owned_containers(owner).filter(|vm| {
+        let may_start = self.owned_containers(owner).filter(move |vm| {
             !matches!(vm.state, VmState::Removing { .. })
-                && vm.task().is_none_or(|task| task.phase == TaskPhase::Active)
+                && vm.task().is_none_or(|task| with_tasks && task.phase == TaskPhase::Active)
         });
         of_services.chain(may_start.flat_map(|vm| {
             let mounts = SecretMount::among(&vm.spec.volumes);
@@ -205,6 +239,10 @@ impl Fleet {
 }
 
 pub(super) fn name_key(secret: &Secret) -> (EndpointId, SecretKind, String) {
+    // Removed objects sort before all valid names.
+    if secret.is_removed() {
+        return (secret.meta.endpoint, SecretKind::Secret, format!("/{}", secret.id));
+    }
     (secret.meta.endpoint, secret.kind(), secret.name.clone())
 }
 

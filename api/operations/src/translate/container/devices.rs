@@ -1,7 +1,6 @@
 //! `--device` and `--device-cgroup-rule`. Both refer to devices of the guest kernel. Host devices
 //! are not accessible.
 
-use super::request::HostConfig;
 use crate::translate::Invalid;
 use crate::translate::volume::mounts::clean;
 use berth_model::container::definition::{ConfinementDefinition, DeviceDefinition};

@@ -97,7 +97,7 @@ impl Listing {
         let (before, since) = (bound("before")?, bound("since")?);
         let all = self.takes_all();
         let mut selected: Vec<&ContainerVm> = vms
-            .filter(|vm| all || matches!(vm.state, VmState::Running { .. }) || vm.is_restarting())
+            .filter(|vm| all || matches!(vm.state, VmState::Running { .. }) || vm.is_returning())
             .filter(|vm| before.is_none_or(|bound| age(vm) < bound))
             .filter(|vm| since.is_none_or(|bound| age(vm) > bound))
             .filter(|vm| self.fits(vm))
@@ -249,7 +249,7 @@ fn command(vm: &ContainerVm) -> String {
 fn status_text(vm: &ContainerVm, now: Timestamp) -> String {
     let state = &vm.state;
     let since = |then: Timestamp| time::span(now.0.saturating_sub(then.0));
-    if vm.is_restarting() {
+    if vm.is_returning() {
         return match container::last_end(state) {
             Some((exit, _, finished_at)) => {
                 format!("Restarting ({}) {} ago", exit.code, since(finished_at))

@@ -4,9 +4,10 @@ use super::request::{boolean, size};
 use crate::translate::{Invalid, POD_ADVICE};
 use berth_model::container::definition::LogDefinition;
 use berth_model::container::log_driver::{LogDriver, Syslog, SyslogFormat, SyslogServer};
-use berth_model::{Bytes, ContainerId};
+use berth_model::{Bytes, ContainerId, ContainerVm};
+use regex_lite::Regex;
 use serde::Deserialize;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
@@ -48,8 +49,8 @@ const UNSUPPORTED_DRIVERS: [&str; 8] =
     ["awslogs", "etwlogs", "fluentd", "gcplogs", "gelf", "journald", "logentries", "splunk"];
 /// Docker Engine's defaults for `max-size` and `max-file` of the `local` driver.
 const LOCAL_DEFAULTS: (Option<Bytes>, u64) = (Some(Bytes::mib(20)), 5);
-/// Unsupported options of the file drivers, which add attributes to the log.
-const UNSUPPORTED_FILE_OPTIONS: [&str; 5] = ["env", "env-regex", "labels", "labels-regex", "tag"];
+/// Options of the file drivers that select the [`attributes`] of each line.
+const ATTRIBUTE_OPTIONS: [&str; 5] = ["env", "env-regex", "labels", "labels-regex", "tag"];
 
 impl From<LogConfigRequest> for LogDefinition {
     fn from(LogConfigRequest { kind, config }: LogConfigRequest) -> Self {
@@ -89,12 +90,9 @@ pub(crate) fn resolve(log: LogDefinition, id: ContainerId) -> Result<LogDriver, 
     };
     match options.keys().next() {
         None => Ok(driver),
-        Some(known) if UNSUPPORTED_FILE_OPTIONS.contains(&known.as_str()) => {
-            Err(Invalid::NotYet(format!(
-                "log opt {known} is not supported yet: output is stored without extra \
-                 attributes; leave it out"
-            )))
-        }
+        Some(known) if ATTRIBUTE_OPTIONS.contains(&known.as_str()) => Err(Invalid::NotYet(
+            format!("log opt {known} is not supported yet with log driver {kind}; leave it out"),
+        )),
         Some(unknown) => {
             let kind = if kind.is_empty() { "json-file" } else { kind };
             Err(Invalid::bad(format!("unknown log opt '{unknown}' for {kind} log driver")))
@@ -108,6 +106,20 @@ fn file(
     options: &mut BTreeMap<String, String>,
     (default_size, default_files): (Option<Bytes>, u64),
 ) -> Result<LogDriver, Invalid> {
+    for name in ATTRIBUTE_OPTIONS {
+        let Some(value) = options.remove(name) else { continue };
+        if name.ends_with("-regex")
+            && let Err(error) = Regex::new(&value)
+        {
+            return Err(Invalid::bad(format!("invalid log opt {name}: {error}")));
+        }
+        if name == "tag" && expand_tag(&value, Default::default()).contains("{{") {
+            let known = TAG_FIELDS.map(|it| format!("{{{{.{it}}}}}")).join(", ");
+            return Err(Invalid::bad(format!(
+                "log opt tag {value:?} is not supported; use {known}"
+            )));
+        }
+    }
     let files = match options.remove("max-file") {
         None => default_files,
         Some(text) => {
@@ -125,6 +137,42 @@ fn file(
         Some(text) => Some(size(text)?),
     };
     Ok(LogDriver::Kept { most: file_size.map(|size| Bytes(size.0.saturating_mul(files))) })
+}
+
+const TAG_FIELDS: [&str; 7] =
+    ["ID", "FullID", "Name", "ImageID", "ImageFullID", "ImageName", "DaemonName"];
+
+fn expand_tag(tag: &str, values: [&str; TAG_FIELDS.len()]) -> String {
+    let tag = tag.replace("{{ ", "{{").replace(" }}", "}}");
+    TAG_FIELDS
+        .iter()
+        .zip(values)
+        .fold(tag, |tag, (name, value)| tag.replace(&format!("{{{{.{name}}}}}"), value))
+}
+
+/// Returns the attributes that `docker logs --details` shows for a container with these log options.
+pub fn attributes(
+    options: &BTreeMap<String, String>,
+    vm: &ContainerVm,
+) -> BTreeMap<String, String> {
+    let labels = Vec::from_iter(vm.spec.labels.iter().map(|(name, value)| (&**name, &**value)));
+    let variables = Vec::from_iter(vm.spec.environment.iter().filter_map(|it| it.split_once('=')));
+    let option = |name: &str| options.get(name).filter(|it| !it.is_empty());
+    let mut all = BTreeMap::new();
+    for (kind, pairs) in [("labels", labels), ("env", variables)] {
+        let listed = BTreeSet::from_iter(option(kind).into_iter().flat_map(|it| it.split(',')));
+        let pattern = option(&format!("{kind}-regex")).and_then(|it| Regex::new(it).ok());
+        for (name, value) in pairs {
+            if listed.contains(name) || pattern.as_ref().is_some_and(|it| it.is_match(name)) {
+                all.insert(name.to_owned(), value.to_owned());
+            }
+        }
+    }
+    let (id, image) = (vm.id.to_string(), format!("sha256:{}", vm.spec.image));
+    let values =
+        [&id[..12], &id, &vm.name, &image[7..19], &image, &vm.spec.image_reference, "docker"];
+    all.extend(option("tag").map(|tag| ("tag".to_owned(), expand_tag(tag, values))));
+    all
 }
 
 fn syslog(options: &mut BTreeMap<String, String>, id: ContainerId) -> Result<Syslog, Invalid> {
@@ -246,5 +294,29 @@ mod tests {
         for invalid in ["ftp://x", "udp://", "udp://:514", "udp://fd00::1", "tcp://x:y"] {
             assert_eq!(server(invalid), None, "{invalid}");
         }
+    }
+
+    #[test]
+    fn attribute_options_select_labels_variables_and_the_tag() {
+        let mut vm = crate::translate::container::tests::vm(
+            berth_model::VmState::Created,
+            Default::default(),
+        );
+        let spec = std::sync::Arc::make_mut(&mut vm.spec);
+        spec.environment = vec!["STAGE=a=b".to_owned(), "KEY=x".to_owned()];
+        let map = |all: &[(&str, &str)]| {
+            BTreeMap::from_iter(all.iter().map(|it| (it.0.to_owned(), it.1.to_owned())))
+        };
+        spec.labels = map(&[("app", "web"), ("other", "x")]);
+        let options =
+            map(&[("labels", "app,absent"), ("env-regex", "^ST"), ("tag", "{{ .Name }}")]);
+        assert_eq!(
+            attributes(&options, &vm),
+            map(&[("STAGE", "a=b"), ("app", "web"), ("tag", &vm.name)])
+        );
+        let check = |options| resolve(LogDefinition { driver: String::new(), options }, vm.id);
+        check(options).unwrap();
+        check(map(&[("tag", "{{.Node}}")])).unwrap_err();
+        check(map(&[("env-regex", "(")])).unwrap_err();
     }
 }

@@ -73,7 +73,7 @@ pub fn status(vm: &ContainerVm) -> &'static str {
     match &vm.state {
         VmState::Running { .. } if vm.is_paused() => "paused",
         VmState::Exited { .. } | VmState::Waiting { .. } | VmState::Starting { .. }
-            if vm.is_restarting() =>
+            if vm.is_returning() =>
         {
             "restarting"
         }
@@ -343,7 +343,7 @@ fn state(vm: &ContainerVm) -> ContainerState {
     let finished = end.filter(|_| has_run(vm)).map(|(_, _, finished)| finished);
     let finished = finished.or(vm.ended_before);
     let exit = end.map(|(exit, ..)| exit);
-    let restarting = vm.is_restarting();
+    let restarting = vm.is_returning();
     // Docker Engine reports a restarting container as running.
     let running = matches!(state, VmState::Running { .. }) || restarting;
     let refused = match state {

@@ -12,7 +12,6 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
 
 const NO_IP6: &str = concat!(
     "a container's IPv6 address is derived from its IPv4 address; use --ip instead of --ip6, or ",

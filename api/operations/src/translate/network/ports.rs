@@ -3,7 +3,7 @@
 
 use crate::translate::Invalid;
 use crate::translate::container::InspectContext;
-use crate::translate::container::request::{CreateRequest, HostConfig};
+use crate::translate::container::request::HostConfig;
 use berth_model::container::definition::NetworkDefinition;
 use berth_model::network::{Attachments, Network, Protocol, PublishedPort};
 use berth_model::{ContainerVm, NetworkId, VmState};
@@ -184,8 +184,9 @@ pub fn publishes(vm: &ContainerVm, wanted: &str) -> bool {
         .any(|port| (first..=last).contains(&port.taken) && port.protocol.to_string() == protocol)
 }
 
+/// Terraform replaces a container whose ports are missing, so they are shown between two runs too.
 fn is_running(vm: &ContainerVm) -> bool {
-    matches!(vm.state, VmState::Running { .. })
+    matches!(vm.state, VmState::Running { .. }) || vm.is_returning()
 }
 
 fn exposed(vm: &ContainerVm) -> impl Iterator<Item = (u16, &str)> {
@@ -205,6 +206,7 @@ pub use crate::compat::definition::in_ports::*;
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::translate::container::request::CreateRequest;
     use crate::translate::container::spec::ContainerOptions;
     use crate::translate::container::tests::{exited, running, vm};
     use berth_model::container::NetworkMode;

@@ -264,6 +264,16 @@ impl Default for Port {
     }
 }
 
+impl RestartPolicy {
+    /// Fills in the values that Docker Engine shows for every policy.
+    pub(super) fn complete(&mut self) {
+        if self.condition.is_empty() {
+            self.condition = "any".to_owned();
+        }
+        self.max_attempts.get_or_insert(0);
+    }
+}
+
 impl ServiceRequest {
     /// Checks the fields of a client's spec, and fills in the values that Docker Engine always shows.
     pub fn read(spec: Value) -> Result<ServiceRequest, OperationError> {
@@ -275,6 +285,7 @@ impl ServiceRequest {
         let mut request: ServiceRequest = serde_json::from_value(checked)
             .map_err(|error| OperationError::bad(format!("invalid service spec: {error}")))?;
         let task = &mut request.task_template;
+        task.restart_policy.iter_mut().for_each(RestartPolicy::complete);
         task.runtime = "container".to_owned();
         task.container_spec.isolation = "default".to_owned();
         if task.networks.is_empty() {
@@ -304,11 +315,8 @@ impl ServiceRequest {
         task.resources.get_or_insert_default();
         task.placement.get_or_insert_default();
         let restart = task.restart_policy.get_or_insert_default();
-        if restart.condition.is_empty() {
-            restart.condition = "any".to_owned();
-        }
         restart.delay.get_or_insert(5 * SECOND_NS);
-        restart.max_attempts.get_or_insert(0);
+        restart.complete();
         for config in [&mut self.update_config, &mut self.rollback_config] {
             let config = config.get_or_insert_default();
             config.monitor = config.monitor.filter(|ns| *ns > 0).or(Some(5 * SECOND_NS));

@@ -1,6 +1,6 @@
 //! Renders a service as `docker service ls` and `inspect` show it.
 
-use super::request::ServiceRequest;
+use super::request::{RestartPolicy, ServiceRequest};
 use crate::translate::filter::Filters;
 use crate::translate::time;
 use berth_model::service::{Rollout, RolloutState, Service};
@@ -21,6 +21,8 @@ pub fn passes(service: &Service, filters: &Filters) -> bool {
 
 pub fn show(fleet: &Fleet, service: &Service, with_defaults: bool) -> Value {
     let mut request = ServiceRequest::stored(&service.spec.document);
+    // Earlier releases stored the policy as it was sent.
+    request.task_template.restart_policy.iter_mut().for_each(RestartPolicy::complete);
     if with_defaults {
         request.insert_defaults();
     }
@@ -65,8 +67,10 @@ fn endpoint(fleet: &Fleet, service: &Service, spec: &Value) -> Value {
             "PublishedPort": port.taken,
             "PublishMode": "ingress",
         });
-        if let Some(name) = spec["Ports"][position].get("Name") {
-            shown["Name"] = name.clone();
+        for field in ["Name", "PublishMode"] {
+            if let Some(value) = spec["Ports"][position].get(field) {
+                shown[field] = value.clone();
+            }
         }
         shown
     });

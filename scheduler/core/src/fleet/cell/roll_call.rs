@@ -111,6 +111,7 @@ impl Fleet {
             | CommandBody::PurgeEndpoint { .. }
             | CommandBody::Service(_)
             | CommandBody::Relocate(_)
+            | CommandBody::LabelContainer { .. }
             | CommandBody::InspectVolume { .. }
             | CommandBody::MountFilesLive { .. }
             | CommandBody::DisconnectContainer { .. } => self.check_no_roll_call(),

@@ -20,7 +20,7 @@ use berth_model::{
     Restarts, Timestamp, VmState,
 };
 
-const PAUSE_MIN_MS: u32 = 100;
+pub(in crate::fleet) const PAUSE_MIN_MS: u32 = 100;
 const PAUSE_MAX_MS: u32 = 60_000;
 /// A sentinel value of the restart delay, which marks a VM that berth itself is restarting without
 /// a client's request. The mark stays until the VM runs again. If such a start fails, no client

@@ -288,12 +288,14 @@ impl Fleet {
     }
 
     fn remove_service(&mut self, at: ApplyContext, id: ServiceId) {
+        let owner = self.service(id).map_or(at.endpoint, |it| it.meta.endpoint);
         // The record goes first: without a frontend, no task needs to be drained.
         self.take_service(id);
         self.forget_extension(&Record::Service(id));
         self.remove_service_rules(at, id, 0);
         let tasks: Vec<_> = self.tasks_of(id).map(|vm| vm.id).collect();
         tasks.into_iter().for_each(|task| self.retire(at, task));
+        self.collect_secrets(owner);
     }
 
     /// Returns a service that the command may change, if it still has this version.

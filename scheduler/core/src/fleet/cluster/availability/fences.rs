@@ -9,6 +9,7 @@ use super::incidents::note;
 use super::put;
 use super::recovery::RESTART_WAIT_MS;
 use crate::fleet::admit::invalid;
+use crate::fleet::container::restarts::PAUSE_MIN_MS;
 use crate::fleet::indexes::assigned_host;
 use crate::fleet::volume::mounts::datastores_of_vm;
 use crate::fleet::{ApplyContext, Fleet};
@@ -232,7 +233,14 @@ impl Fleet {
         let fresh_delta = restarts && !is_back && self.replace_delta(at, host, &vm);
         if restarts {
             let due = Timestamp(at.time.0.saturating_add(RESTART_WAIT_MS));
-            self.change_container(at, id, |vm| vm.restarts.due = Some(due));
+            // The pause marks the next start as berth's own; see `ContainerVm::is_returning`.
+            let marks = self.has_safeguards() && vm.restarts.pause_ms == 0;
+            self.change_container(at, id, |vm| {
+                vm.restarts.due = Some(due);
+                if marks {
+                    vm.restarts.pause_ms = PAUSE_MIN_MS;
+                }
+            });
         } else if is_doubtful {
             self.hold_stopped(at, id);
         }

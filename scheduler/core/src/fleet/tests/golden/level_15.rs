@@ -140,3 +140,14 @@ fn encodings_for_credentials_are_stable() {
     );
     expect!["60001001010101010101010101010101010101016310000000000000000000000000000000000002010101010101010101010101010101010101010101010101010101010101010100016303626f62600106636c69656e740162010101610260020161600301010161180106636c69656e740162010101610219010101611a03040508090a"].assert_eq(&hex(&encode(&all)));
 }
+
+#[test]
+fn encodings_for_labels_sets_and_panics_are_stable() {
+    let labels = [("a".to_owned(), Some("b".to_owned())), ("c".to_owned(), None)].into();
+    let all = (
+        CommandBody::LabelContainer { id: vm_id(1), labels, in_spec: true },
+        Setting::AppliedSets(std::sync::Arc::new(["d".to_owned()].into())),
+        berth_model::self_check::SchedulerProblem::ControllerPanicked("e".to_owned()),
+    );
+    expect![""].assert_eq(&hex(&encode(&all)));
+}

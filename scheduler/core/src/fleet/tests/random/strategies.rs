@@ -150,6 +150,10 @@ fn container_commands() -> impl Strategy<Value = CommandBody> {
         1 => (vm(), any::<bool>()).prop_map(|(n, paused)| {
             CommandBody::PauseContainer { id: vm_id(n), paused }
         }),
+        2 => (vm(), labels(), any::<bool>()).prop_map(|(n, labels, in_spec)| {
+            let labels = labels.into_iter().map(|(name, value)| (name, Some(value))).collect();
+            CommandBody::LabelContainer { id: vm_id(n), labels, in_spec }
+        }),
         1 => (vm(), 0..4_u8).prop_map(|(n, name)| {
             CommandBody::RenameContainer { id: vm_id(n), name: format!("name-{name}") }
         }),
