@@ -109,8 +109,10 @@ fn check_apply(cell: &Cell) {
     claim("a dry run prints a diff, and a second apply changes nothing");
     let diff = apply(team, " --dry-run").expect_success("apply");
     assert!(diff.contains("+ quota.container_vms: 5"), "{diff}");
+    assert_eq!(apply(team, " --check").code, Some(3));
     assert!(apply(team, "").expect_success("apply").contains("create endpoint team"));
     assert_eq!(apply(team, "").expect_success("apply"), "0 changed, 1 unchanged");
+    assert_eq!(apply(team, " --check").code, Some(0));
 
     claim("an error names the file, line and field");
     let refused = apply(&team.replace('5', "-5"), "");

@@ -128,7 +128,8 @@ pub const ACTIONS: &[Action] = &[
     }),
     action("v1 change", 3, |it| {
         let (name, new_name) = (it.pick(&CONTAINERS), it.pick(&CONTAINERS));
-        let (method, part, body) = match it.pick(&["patch", "rename", "signal"]) {
+        let (method, part, body) = match it.pick(&["patch", "label", "rename", "signal"]) {
+            "label" => ("PATCH", "", json!({"labels": {"tier": it.pick(&[Some("a"), None])}})),
             "patch" => ("PATCH", "", json!({"memory_bytes": it.pick(&[64, 256]) * MIB})),
             "rename" => ("POST", "/rename", json!({"name": new_name})),
             _ => ("POST", "/signal", json!({"signal": "KILL"})),

@@ -117,7 +117,7 @@ pub const OPERATIONS: &[Operation] = &[
         needs: RequiredAccess::Endpoint(Access::Viewer),
         tag: "container-vms",
         summary: "Get the settings of a container VM's NIC on a network.",
-        parameters: &[&[container("worker"), network("front")], READ],
+        parameters: &[&[container("paused"), network("back")], READ],
         body: None,
         answers: &[ResponseSpec {
             status: 200,
