@@ -1,7 +1,8 @@
 //! The state that all handlers share, and the limits on their work.
 
 use super::errors::{Problem, ProblemKind};
-use super::{parameter, risks};
+use super::parameter;
+use super::risks::assessor::Assessor;
 use actix_web::web;
 use berth_api_operations::{Operations, SharedState};
 use berth_metrics::Registry;
@@ -55,7 +56,7 @@ pub struct Api {
     /// Limits concurrent what-if queries, which can take seconds of CPU time.
     pub query_permits: Arc<Semaphore>,
     pub backups: Arc<Semaphore>,
-    pub assessor: Arc<risks::assessor::Assessor>,
+    pub assessor: Arc<Assessor>,
     /// The OpenAPI document, as JSON.
     pub document: web::Bytes,
     /// This process's TLS identity and trusted CA.

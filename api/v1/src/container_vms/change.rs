@@ -172,7 +172,7 @@ async fn patch(call: Call) -> Result<HttpResponse, Problem> {
         if body != ContainerVmPatch::default() {
             return Err(Problem::contradiction("labels", "change them in a request of their own"));
         }
-        // Docker clients replace a container whose labels are not those that they have sent.
+        // Docker clients replace a container whose labels differ from their request.
         let (id, in_spec) = (vm.id, read_request(vm).image.is_none());
         selected
             .submit(&call.api, "label", CommandBody::LabelContainer { id, labels, in_spec })

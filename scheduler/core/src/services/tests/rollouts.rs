@@ -2,9 +2,9 @@
 
 use super::*;
 use crate::services::ServicePlan;
-use berth_model::Permille;
 use berth_model::secret::{Content, SecretCommand, SecretMount};
 use berth_model::service::FailureAction;
+use berth_model::{Permille, Protocol, PublishedPort, ServiceId};
 
 fn crashing(replicas: u32, update: UpdatePolicy) -> ServiceSpec {
     ServiceSpec { update, ..service_spec(replicas, template(2, "fault=crash")) }
@@ -117,6 +117,21 @@ fn automatic_rollback_keeps_the_old_tasks_and_forgets_the_bad_spec() {
 
 #[test]
 fn impossible_rollback_pauses_the_update() {
+    let (protocol, address) = (Protocol::Tcp, std::net::Ipv4Addr::UNSPECIFIED);
+    let ports = vec![PublishedPort { protocol, port: 80, address, among: (8080, 8080), taken: 0 }];
+    let mut driver = Driver::new(1).deploy(ServiceSpec { ports: ports.clone(), ..web(0) });
+    let update = UpdatePolicy { on_failure: FailureAction::RollBack, ..UpdatePolicy::default() };
+    driver.update(crashing(1, update));
+    let spec = ServiceSpec { name: "other".to_owned(), ports, ..web(0) };
+    let other = ServiceCommand::Create { id: ServiceId::from_bytes([99; 32]), spec };
+    driver.cell.apply(service_command(other)).unwrap();
+    driver.settle();
+    assert_eq!(driver.service().state(), Some(RolloutState::Paused));
+    driver.assert_problem("the rollback is impossible");
+}
+
+#[test]
+fn failed_update_rolls_back_to_a_secret_that_was_removed_during_the_rollout() {
     let mut driver = Driver::new(1);
     let mut first = web(0);
     driver.cell.apply(new_secret(1, "key", Content::Config(vec![1]))).unwrap();
@@ -135,8 +150,10 @@ fn impossible_rollback_pauses_the_update() {
     assert!(matches!(refused, Err(Rejection::InUse { .. })), "the previous spec has the network");
     driver.cell.apply(secret_command(SecretCommand::Remove { id: secret_id(1) })).unwrap();
     driver.settle();
-    assert_eq!(driver.service().state(), Some(RolloutState::Paused));
-    driver.assert_problem("the rollback is impossible");
+    assert_eq!(driver.service().state(), Some(RolloutState::RollbackCompleted));
+    assert!(driver.cell.fleet.secret(secret_id(1)).unwrap().is_removed());
+    driver.cell.apply_as_system(service_command(ServiceCommand::Remove { id: WEB })).unwrap();
+    assert_eq!(driver.cell.fleet.secrets().len(), 0);
 }
 
 #[test]
