@@ -149,5 +149,5 @@ fn encodings_for_labels_sets_and_panics_are_stable() {
         Setting::AppliedSets(std::sync::Arc::new(["d".to_owned()].into())),
         berth_model::self_check::SchedulerProblem::ControllerPanicked("e".to_owned()),
     );
-    expect![""].assert_eq(&hex(&encode(&all)));
+    expect!["61200101010101010101010101010101010101010101010101010101010101010101020161010162016300011b0101640b0165"].assert_eq(&hex(&encode(&all)));
 }
