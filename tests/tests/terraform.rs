@@ -6,7 +6,8 @@ use berth_tests::from_environment;
 use berth_tests::machines::{Machines, NAS, join_commands};
 use berth_tests::namespaces::ran_as_root;
 
-const SETTINGS: &str = "cd $COMMON; export CHECKPOINT_DISABLE=1 TF_INPUT=0 TF_CLI_ARGS=-no-color \
+const SETTINGS: &str = "cd $COMMON; unset LD_PRELOAD; \
+    export CHECKPOINT_DISABLE=1 TF_INPUT=0 TF_CLI_ARGS=-no-color \
     DOCKER_HOST=tcp://10.84.66.1:7111 DOCKER_CERT_PATH=$(echo ~/.docker/contexts/tls/*/docker)";
 const PLUGIN: &str = "plugins/registry.opentofu.org/kreuzwerker/docker/4.2.0/linux_amd64";
 

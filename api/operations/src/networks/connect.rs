@@ -41,6 +41,10 @@ pub async fn connect(
         }
     }
     if network.has(vm) {
+        // Docker Engine keeps the settings of a container that is not running.
+        if vm.state.charged().is_none() {
+            return Ok(());
+        }
         return Err(OperationError::forbidden(format!(
             "endpoint with name {} already exists in network {}",
             vm.name, network.name
