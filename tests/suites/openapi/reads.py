@@ -31,7 +31,8 @@ def populate(http: httpx.Client, docker: str, busybox: Path) -> dict[str, Any]:
     http.post(f"{docker}/networks/create", json={"Name": "sample"}).raise_for_status()
     demand = {"cpu_millis": 100, "memory_bytes": 64 << 20}
     vm = send("POST", "container-vms?wait=true", {"name": "sample", "endpoint": "default", "image": "busybox",
-              "command": ["sleep", "600"], "labels": {"app": "web"}, "demand": demand, "start": True})
+              "command": ["sleep", "600"], "labels": {"app": "web"}, "demand": demand, "start": True,
+              "networks": [{"network": "sample"}]})
     send("POST", "container-vms/sample/migrate?wait=true", {})
     send("POST", "clusters/default/rolling-maintenance", {"hosts": [vm["host"]]})
     send("POST", "clusters/default/rolling-maintenance/cancel", None)
