@@ -125,6 +125,14 @@ fn apply_creates_updates_and_prunes_only_its_own_services() {
         assert_eq!(shop.get("/services/web").await["version"], version);
 
         assert_eq!(apply("", input(1)).await, ["update shop/web"]);
+        let new = |name: &str, image: &str| {
+            let ports = json!([{"port": 80, "host_port": 8099}]);
+            settings(json!({"name": name, "endpoint": "shop", "image": image, "ports": ports}))
+        };
+        for failing in [vec![new("a", "absent")], vec![new("a", "busybox"), new("b", "busybox")]] {
+            admin.v1("POST /settings/apply?prune", json!({"services": failing})).await.expect(409);
+            assert_eq!(shop.get("/services/web").await["replicas"], 1);
+        }
         let without = json!({"hosts": [{"name": "host-1"}]});
         assert_eq!(apply("?prune", without).await, ["remove shop/web"]);
         assert_eq!(shop.list("/services", "name").await, ["manual"]);
@@ -163,6 +171,10 @@ fn removed_secret_is_hidden_at_once_and_deleted_after_the_rollout() {
         shop.v1("DELETE /secrets/key", EMPTY).await.expect(204);
         assert!(shop.list("/secrets", "name").await.is_empty());
         shop.v1(&format!("GET /secrets/{}", old.as_str().unwrap()), EMPTY).await.expect(404);
+        let spec = shop.v1("POST /services/web/rollback", EMPTY).await.expect(200)["spec"].take();
+        assert_eq!(spec["secrets"], json!([{"name": "key"}]));
+        shop.v1("PUT /services/web", spec).await.expect(200);
+        shop.v1("POST /services/web/scale", json!({"replicas": 1})).await.expect(200);
         shop.v1("POST /secrets", secret).await.expect(201);
         assert_eq!(cell.fleet().secrets().len(), 2);
         shop.v1("PUT /services/web", paced(0)).await.expect(200);

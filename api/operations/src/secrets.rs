@@ -3,12 +3,14 @@
 //! Guarantees: a secret's data is encrypted before it enters a command. No function returns it, and
 //! no error quotes it.
 
+use crate::translate::service::request::ServiceRequest;
 use crate::{Context, OperationError, View};
 use berth_model::command::CommandBody;
 use berth_model::secret::{Content, Secret, SecretCommand, SecretKind};
+use berth_model::service::ServiceSpec;
 use berth_model::{Rejection, SecretId};
 use berth_scheduler::secret_keys::{KeyError, KeyRing};
-use berth_scheduler::{Consistency, SubmitError};
+use berth_scheduler::{Consistency, Fleet, SubmitError};
 use sha2::{Digest as _, Sha256};
 use std::collections::BTreeMap;
 
@@ -35,6 +37,21 @@ pub fn find<'a>(
             "{kind} {name_or_id} is ambiguous: several ids start with it"
         ))),
     }
+}
+
+/// Returns the removed objects that a spec still mounts, with their former names. A rollback can
+/// make such a spec current again.
+pub fn kept_for(fleet: &Fleet, spec: &ServiceSpec) -> Vec<Secret> {
+    let mounted = spec.template.secrets.iter().filter_map(|it| fleet.secret(it.secret));
+    let named = |secret: &Secret| {
+        let stored = ServiceRequest::stored(&spec.document).task_template.container_spec;
+        let secrets = stored.secrets.into_iter().map(|it| (it.secret_id, it.secret_name));
+        let configs = stored.configs.into_iter().map(|it| (it.config_id, it.config_name));
+        let (_, name) =
+            secrets.chain(configs).find(|(id, _)| id.parse().ok() == Some(secret.id))?;
+        Some(Secret { name, ..secret.clone() })
+    };
+    mounted.filter(|it| it.is_removed()).filter_map(named).collect()
 }
 
 /// Returns the endpoint's secrets or configs, ordered by name.

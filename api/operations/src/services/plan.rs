@@ -131,9 +131,16 @@ fn translate(
         let (kind, name) = (NameKind::Service, request.name);
         return Err(Rejection::NameTaken { kind, name, holder: None }.into());
     }
+    let kept =
+        current.map(|it| crate::secrets::kept_for(&view.fleet, &it.spec)).unwrap_or_default();
     let objects = EndpointObjects {
         networks: view.networks(),
-        secrets: view.fleet.secrets_of(view.endpoint).filter(|it| !it.is_removed()).collect(),
+        secrets: view
+            .fleet
+            .secrets_of(view.endpoint)
+            .filter(|it| !it.is_removed())
+            .chain(&kept)
+            .collect(),
         hosts: view.fleet.hosts_allowed(view.endpoint).collect(),
     };
     let draft = Draft::new(request, &objects);

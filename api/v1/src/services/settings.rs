@@ -4,7 +4,6 @@ use super::merge::merge;
 use crate::container_vms::definition::{self, word};
 use crate::errors::Problem;
 use crate::show;
-use berth_api_operations::View;
 use berth_api_operations::translate::container::document;
 use berth_api_operations::translate::service::request::{
     Amounts, ConfigReference, ContainerSpec, EndpointSpec, FileTarget, Mode, NetworkAttachment,
@@ -12,7 +11,8 @@ use berth_api_operations::translate::service::request::{
     ServiceRequest, Spread, TaskTemplate, UpdateConfig,
 };
 use berth_api_operations::translate::service::{DRAIN_LABEL, MIN_READY_LABEL};
-use berth_model::secret::SecretKind;
+use berth_api_operations::{View, secrets};
+use berth_model::secret::{Secret, SecretKind};
 use berth_model::service::Service;
 use berth_model::view::{FileReference, MountKind, MountRequest, RolloutPolicy, ServiceSettings};
 use serde_json::{Map, Value};
@@ -27,16 +27,22 @@ pub fn document(
 ) -> Result<Value, Problem> {
     let shown = current.map(|it| show::service_spec(&view.fleet, view.endpoint, &it.spec));
     check_volumes(view, settings, shown.as_ref().map_or(&[], |it| &it.mounts))?;
-    let wanted = request(view, name, settings)?.document();
+    let kept = &current.map(|it| secrets::kept_for(&view.fleet, &it.spec)).unwrap_or_default();
+    let wanted = request(view, name, settings, kept)?.document();
     let Some((current, shown)) = current.zip(shown) else { return Ok(wanted) };
     let mut stored = ServiceRequest::stored(&current.spec.document);
     if settings.networks != shown.networks {
         stored.networks.clear();
     }
-    Ok(merge(&stored.document(), &request(view, name, &shown)?.document(), &wanted))
+    Ok(merge(&stored.document(), &request(view, name, &shown, kept)?.document(), &wanted))
 }
 
-fn request(view: &View, name: &str, settings: &ServiceSettings) -> Result<ServiceRequest, Problem> {
+fn request(
+    view: &View,
+    name: &str,
+    settings: &ServiceSettings,
+    kept: &[Secret],
+) -> Result<ServiceRequest, Problem> {
     let networks = settings.networks.iter().map(|it| NetworkAttachment {
         target: view
             .network(&it.network)
@@ -64,7 +70,7 @@ fn request(view: &View, name: &str, settings: &ServiceSettings) -> Result<Servic
         name: name.to_owned(),
         labels: labels(settings)?,
         task_template: TaskTemplate {
-            container_spec: container(view, settings)?,
+            container_spec: container(view, settings, kept)?,
             resources: Some(Resources { limits: Some(limits), reservations: None }),
             restart_policy: settings.restart.as_ref().map(|it| RestartPolicy {
                 condition: word(&it.condition.unwrap_or_default()),
@@ -89,7 +95,11 @@ fn request(view: &View, name: &str, settings: &ServiceSettings) -> Result<Servic
     })
 }
 
-fn container(view: &View, settings: &ServiceSettings) -> Result<ContainerSpec, Problem> {
+fn container(
+    view: &View,
+    settings: &ServiceSettings,
+    kept: &[Secret],
+) -> Result<ContainerSpec, Problem> {
     let mounts = settings.mounts.iter().enumerate().map(|(position, it)| mount(position, it));
     let health = settings.health_check.as_ref().map(definition::health_check).transpose()?;
     let secret = |(secret_id, file)| SecretReference {
@@ -112,11 +122,11 @@ fn container(view: &View, settings: &ServiceSettings) -> Result<ContainerSpec, P
         stop_grace_period: nanos(settings.stop_timeout_seconds.map(|it| u64::from(it) * 1000)),
         mounts: mounts.collect::<Result<_, _>>()?,
         healthcheck: health.map(Into::into),
-        secrets: files(view, SecretKind::Secret, &settings.secrets)?
+        secrets: files(view, SecretKind::Secret, &settings.secrets, kept)?
             .into_iter()
             .map(secret)
             .collect(),
-        configs: files(view, SecretKind::Config, &settings.configs)?
+        configs: files(view, SecretKind::Config, &settings.configs, kept)?
             .into_iter()
             .map(config)
             .collect(),
@@ -154,12 +164,15 @@ fn files(
     view: &View,
     kind: SecretKind,
     references: &[FileReference],
+    kept: &[Secret],
 ) -> Result<Vec<(String, FileTarget)>, Problem> {
     let list = if kind == SecretKind::Secret { "secrets" } else { "configs" };
     let file = |(position, it): (usize, &FileReference)| {
-        let found = berth_api_operations::secrets::find(view, kind, &it.name).map_err(|error| {
-            Problem::of(&view.fleet, error).at(format!("{list}[{position}].name"))
-        })?;
+        let removed = kept.iter().find(|old| old.kind() == kind && old.name == it.name);
+        let found =
+            secrets::find(view, kind, &it.name).or_else(|error| removed.ok_or(error)).map_err(
+                |error| Problem::of(&view.fleet, error).at(format!("{list}[{position}].name")),
+            )?;
         let mode = it.mode.as_deref().and_then(|octal| u32::from_str_radix(octal, 8).ok());
         let [uid, gid] = [it.uid, it.gid].map(|id| id.unwrap_or(0).to_string());
         let name = it.path.as_ref().unwrap_or(&found.name).clone();

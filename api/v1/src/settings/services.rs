@@ -4,18 +4,18 @@
 use super::apply::{Report, owner};
 use super::bodies::Owned;
 use super::export::{self, Key, Kind, Objects};
-use super::plan::within;
+use super::plan::{Plan, within};
 use super::sets::Scope;
 use crate::api::newest;
 use crate::call::Call;
-use crate::errors::Problem;
+use crate::errors::{Problem, ProblemKind};
 use crate::request::WriteRequest;
 use crate::services::settings::document;
 use crate::{images, show};
 use berth_api_operations::services;
-use berth_model::service::ServiceSpec;
+use berth_model::service::{ServiceCommand, ServiceSpec};
 use berth_model::view::ServiceSettings;
-use berth_model::{EndpointId, Record};
+use berth_model::{CommandBody, EndpointId, Record};
 use berth_scheduler::Fleet;
 use serde_json::Value;
 use std::sync::Arc;
@@ -35,14 +35,14 @@ pub struct ServiceChange {
 /// Checks the services against `fleet`, which has the apply's other changes. Omits unchanged services.
 pub async fn plan(
     call: &Call,
-    fleet: Arc<Fleet>,
+    mut fleet: Arc<Fleet>,
     listed: Vec<Owned<ServiceSettings>>,
     report: &mut Report,
 ) -> Result<Vec<ServiceChange>, Problem> {
     let mut changes = Vec::new();
     for (position, service) in listed.into_iter().enumerate() {
         let at = format!("{}[{position}]", Kind::Service.list());
-        let change = plan_one(call, &fleet, &at, service, report).await;
+        let change = plan_one(call, &mut fleet, &at, service, report).await;
         changes.extend(change.map_err(|problem| within(&at, problem))?);
     }
     Ok(changes)
@@ -50,7 +50,7 @@ pub async fn plan(
 
 async fn plan_one(
     call: &Call,
-    fleet: &Arc<Fleet>,
+    fleet: &mut Arc<Fleet>,
     at: &str,
     Owned { name, endpoint, body }: Owned<ServiceSettings>,
     report: &mut Report,
@@ -82,13 +82,32 @@ async fn plan_one(
     change.fields.extend(planned.warnings.iter().map(|it| export::effect("warning", it)));
     change.fields.extend(report.changes.remove(&key).into_iter().flat_map(|it| it.fields));
     report.changes.insert(key, change);
-    Ok(Some(ServiceChange {
-        at: at.to_owned(),
-        owner,
-        name,
-        spec,
-        version: current.map(|it| it.version()),
-    }))
+    let (id, version) = (planned.id, current.map(|it| it.version()));
+    if planned.is_image_missing {
+        check_no_removal(report)?;
+    } else {
+        // The next services must not conflict with this one.
+        let command = match version {
+            Some(_) => ServiceCommand::Update { id, version, spec: planned.spec },
+            None => ServiceCommand::Create { id, spec: planned.spec },
+        };
+        let mut after = Plan::new(fleet, &WriteRequest::read(call), String::new());
+        after.push_as(owner, CommandBody::Service(Box::new(command)))?;
+        *fleet = Arc::new(after.fleet);
+    }
+    Ok(Some(ServiceChange { at: at.to_owned(), owner, name, spec, version }))
+}
+
+/// Pruned services go first, to free their ports. A pull that failed afterwards would leave no replacement.
+fn check_no_removal(report: &Report) -> Result<(), Problem> {
+    let removed =
+        report.changes.iter().find(|(key, it)| key.kind == Kind::Service && it.action == "remove");
+    let Some((key, _)) = removed else { return Ok(()) };
+    let detail = format!(
+        "{key} would be pruned before this image is pulled; pull the image first, or apply once \
+         without pruning"
+    );
+    Err(Problem::new(ProblemKind::Conflict, detail).at("image"))
 }
 
 pub async fn submit(
@@ -100,8 +119,8 @@ pub async fn submit(
         let at = change.at.clone();
         submit_one(call, change, scope).await.map_err(|problem| {
             let detail = format!(
-                "{problem}; the objects before this service were applied, and a repeated request \
-                 applies the rest"
+                "{problem}; the earlier services, all other objects and all removals were applied, \
+                 and a repeated request applies the rest"
             );
             within(&at, Problem { detail, ..problem })
         })?;

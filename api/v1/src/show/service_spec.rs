@@ -46,8 +46,10 @@ pub fn service_spec(fleet: &Fleet, owner: EndpointId, spec: &ServiceSpec) -> Ser
         port.protocol = unless(stored.protocol, Protocol::Tcp).map(protocol);
         settings.ports.push(port);
     }
+    let kept = berth_api_operations::secrets::kept_for(fleet, spec);
     for mount in &spec.template.secrets {
-        let Some(secret) = fleet.secret(mount.secret).filter(|it| !it.is_removed()) else {
+        let removed = kept.iter().find(|it| it.id == mount.secret);
+        let Some(secret) = removed.or(fleet.secret(mount.secret)) else {
             continue;
         };
         match secret.kind() {
