@@ -94,9 +94,15 @@ impl Cell {
     /// Returns an independent copy of the cell with a new leader. The copy writes to the same
     /// trace.
     pub fn fork(&mut self) -> Cell {
+        let seed = self.rng.within(0..u64::MAX);
+        self.fork_with(seed)
+    }
+
+    /// As [`Self::fork`], but leaves this cell's random sequence as it is.
+    pub fn fork_with(&self, seed: u64) -> Cell {
         Cell {
             fleet: Arc::clone(&self.fleet),
-            rng: SimRng::new(self.rng.within(0..u64::MAX)),
+            rng: SimRng::new(seed),
             outages: self.outages.clone(),
             services: self.services.clone(),
             should_run: self.should_run.clone(),

@@ -116,6 +116,7 @@ fn run_rounds(cell: &mut Cell, operator: &mut Operator, ticks: u64) -> Result<()
         calm_down(cell, operator)?;
         properties::try_on_forks(cell)?;
     }
+    run_relabelling(&mut cell.fork_with(cell.fleet.state_hash()), ticks)?;
     let has_services = cell.rng.permille(600);
     cell.features.set(Feature::Service, has_services);
     if cell.features.has(Feature::Service) {
@@ -124,6 +125,21 @@ fn run_rounds(cell: &mut Cell, operator: &mut Operator, ticks: u64) -> Result<()
     cell.fleet.check_invariants()?;
     let backups = std::mem::take(&mut cell.backups);
     cell.pick(backups).map_or(Ok(()), |backup| properties::restore_older_backup(cell, &backup))
+}
+
+/// In some runs, changes the labels of container VMs, and so their rules, among other requests and faults.
+fn run_relabelling(cell: &mut Cell, ticks: u64) -> Result<(), Violation> {
+    if !cell.rng.permille(300) {
+        return Ok(());
+    }
+    let operator = &mut Operator::default();
+    cell.has_faults = true;
+    for _ in 0..ticks {
+        workload::relabel(cell)?;
+        operator.act(cell)?;
+        cell.tick()?;
+    }
+    calm_down(cell, operator)
 }
 
 /// Runs a round with services. It has no forks, because predictions do not include the controller.

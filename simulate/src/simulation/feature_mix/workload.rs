@@ -49,6 +49,15 @@ pub fn tenant(cell: &mut Cell) -> EndpointId {
     TENANTS[usize::from(cell.rng.permille(250))]
 }
 
+/// Moves a random container VM to another app, or out of all apps.
+pub fn relabel(cell: &mut Cell) -> Result<(), Violation> {
+    let fleet = Arc::clone(&cell.fleet);
+    let Some(id) = cell.pick(fleet.containers().map(|vm| vm.id)) else { return Ok(()) };
+    let app = APPS.get(cell.rng.within(0..3) as usize).map(|it| (*it).to_owned());
+    let labels = BTreeMap::from([("app".to_owned(), app)]);
+    cell.apply(CommandBody::LabelContainer { id, labels, in_spec: true }).map(drop)
+}
+
 pub fn placement_spec(cell: &mut Cell) -> PlacementSpec {
     let fleet = Arc::clone(&cell.fleet);
     let machine = Bytes::mib(512 << cell.rng.within(0..3));

@@ -33,8 +33,12 @@ impl Fleet {
             if let Some((_, rule)) =
                 rules.iter().find(|(before, rule)| fleet.violators(rule) > *before)
             {
-                let text = "the VM would violate this required rule; migrate or stop the VM first";
-                return Err(invalid("labels for rule", &rule.name, text));
+                let text = format!(
+                    "the VM would violate the required rule `{}`; migrate or stop the VM first",
+                    rule.name
+                );
+                let names = Vec::from_iter(changes.keys().map(String::as_str)).join(", ");
+                return Err(invalid("change of labels", &names, &text));
             }
             fleet.change_container(at, id, |vm| {
                 if let VmState::Pending { refused } | VmState::Waiting { refused, .. } =
