@@ -340,3 +340,57 @@ fn every_put_has_a_get_whose_response_changes_nothing() {
         }
     });
 }
+
+#[test]
+fn volume_store_refuses_a_write_with_a_stale_etag() {
+    with_networks(1, |cell| async move {
+        cell.until(|fleet| fleet.feature_level() >= berth_model::FeatureLevel::SAFEGUARDS).await;
+        let path = "endpoints/default/volume-stores/fast";
+        let created = put(&cell, path, &json!({"datastore": "shared"})).await;
+        let headers =
+            [("content-type", "application/json"), ("if-match", created.header("etag").unwrap())];
+        let body = r#"{"datastore": "shared", "folder": "other"}"#;
+        for (method, body, status) in [("PUT", body, 200), ("PUT", body, 412), ("DELETE", "", 412)]
+        {
+            http::request(cell.api, method, &format!("/v1/{path}"), &headers, body)
+                .await
+                .expect(status);
+        }
+    });
+}
+
+#[test]
+fn plan_shows_the_set_of_a_new_service() {
+    with_networks(1, |cell| async move {
+        cell.load_busybox().await;
+        let body =
+            json!({"services": [{"name": "web", "endpoint": "default", "image": "busybox"}]});
+        let plan = apply(&cell, "?set=shop&dry_run", &body).await.expect(200);
+        let fields = plan["changes"][0]["fields"].as_array().unwrap();
+        assert!(
+            fields.iter().any(|it| it["field"] == "sets" && it["after"] == r#"["shop"]"#),
+            "{plan}"
+        );
+    });
+}
+
+#[test]
+fn client_reads_back_the_settings_that_it_put() {
+    with_networks(1, |cell| async move {
+        let client = berth_client::Client::new(&[format!("http://{}", cell.api)], None).unwrap();
+        cell.load_busybox().await;
+        cell.created("web", &["sleep"], json!({})).await;
+        for (path, read) in [
+            ("endpoints/default/disk-limits", json!(client.disk_limits("default").await.unwrap())),
+            ("clusters/main/failover", json!(client.failover_clusters("main").await.unwrap())),
+            ("clusters/main/cell-balancing", json!(client.cell_balancing("main").await.unwrap())),
+            (
+                "container-vms/web/networks/bridge",
+                json!(client.container_vm_nic("web", "bridge").await.unwrap()),
+            ),
+        ] {
+            put(&cell, path, &read).await.expect(200);
+            assert_eq!(get(&cell, path).await, read);
+        }
+    });
+}

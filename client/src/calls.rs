@@ -209,6 +209,10 @@ impl Client {
         self.write(Method::PATCH, &path, options, Some(request)).await
     }
 
+    pub async fn disk_limits(&self, endpoint: &str) -> Result<DiskLimitsView, ClientError> {
+        self.object(&format!("/v1/endpoints/{}/disk-limits", segment(endpoint))).await
+    }
+
     /// Replaces the disk limits of the endpoint's new container VMs.
     pub async fn put_disk_limits(
         &self,

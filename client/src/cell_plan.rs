@@ -16,6 +16,10 @@ impl Client {
         self.write(Method::POST, "/v1/balance", options, None::<&()>).await
     }
 
+    pub async fn cell_balancing(&self, cluster: &str) -> Result<CellBalancingView, ClientError> {
+        self.object(&format!("/v1/clusters/{}/cell-balancing", segment(cluster))).await
+    }
+
     /// Replaces a cluster's settings for balancing between clusters and between datastores.
     pub async fn put_cell_balancing(
         &self,

@@ -60,6 +60,10 @@ impl Client {
         self.write(Method::POST, &path, options, None::<&()>).await
     }
 
+    pub async fn failover_clusters(&self, cluster: &str) -> Result<FailoverRequest, ClientError> {
+        self.object(&format!("/v1/clusters/{}/failover", segment(cluster))).await
+    }
+
     pub async fn set_failover_clusters(
         &self,
         cluster: &str,

@@ -90,6 +90,14 @@ impl Client {
         self.write(Method::POST, &path, options, Some(request)).await
     }
 
+    pub async fn container_vm_nic(
+        &self,
+        container: &str,
+        network: &str,
+    ) -> Result<NicRequest, ClientError> {
+        self.object(&nic_path(container, network)).await
+    }
+
     /// Attaches a container VM to a network of its endpoint.
     pub async fn connect_container_vm(
         &self,

@@ -58,9 +58,16 @@ fn allowed_edges() -> BTreeMap<&'static str, BTreeSet<&'static str>> {
             &["model", "wire", "metrics", "tar", "node-base", "node-datastore", "node-squashfs"],
         ),
         ("berth-node", &["model", "wire", "metrics", "lz4", "node-*"]),
-        ("berth-api-operations", &["model", "wire", "metrics", "scheduler*"]),
-        ("berth-api-docker", &["model", "wire", "metrics", "scheduler", "api-operations"]),
-        ("berth-api-v1", &["model", "wire", "metrics", "scheduler*", "api-operations"]),
+        ("berth-docker-notation", &["model", "wire", "scheduler-core"]),
+        ("berth-api-operations", &["model", "wire", "metrics", "scheduler*", "docker-notation"]),
+        (
+            "berth-api-docker",
+            &["model", "wire", "metrics", "scheduler", "docker-notation", "api-operations"],
+        ),
+        (
+            "berth-api-v1",
+            &["model", "wire", "metrics", "scheduler*", "docker-notation", "api-operations"],
+        ),
         ("berth-api", &["api-*"]),
         ("berth-guest", &["model", "wire", "tar"]),
         ("berth-client", &["model", "wire"]),
@@ -171,7 +178,7 @@ const PURE_ZONES: &[&str] = &[
     "node/hypervisor/src/qemu/command_line",
     "node/switch/src/fabric",
     "node/switch/src/kernel/plan",
-    "api/operations/src/translate",
+    "api/docker/notation/src",
     "simulate/src/history",
 ];
 

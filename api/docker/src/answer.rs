@@ -119,7 +119,7 @@ pub fn switching(protocol: &'static str, content_type: Option<&'static str>) -> 
 /// Adds the headers that Docker Engine sends with every response.
 pub fn add_engine_headers(headers: &mut HeaderMap) {
     const HEADERS: [(&str, &str); 4] = [
-        ("api-version", berth_api_operations::translate::version::API_VERSION),
+        ("api-version", berth_docker_notation::version::API_VERSION),
         ("docker-experimental", "false"),
         ("ostype", "linux"),
         ("server", concat!("berth/", env!("CARGO_PKG_VERSION"), " (linux)")),

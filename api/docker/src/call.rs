@@ -8,7 +8,7 @@ use super::routes::Endpoint;
 use super::upload::Upload;
 use super::{admission, json_body};
 use berth_api_operations::Context;
-use berth_api_operations::translate::version::ApiVersion;
+use berth_docker_notation::version::ApiVersion;
 use berth_model::service::ServiceSpec;
 use bytes::Bytes;
 use hyper::header::CONTENT_TYPE;

@@ -14,7 +14,7 @@ use super::{
 };
 use berth_api_operations::Context;
 use berth_api_operations::audit::AuditRecord;
-use berth_api_operations::translate::version::ApiVersion;
+use berth_docker_notation::version::ApiVersion;
 use berth_metrics::api::{DOCKER, NO_ROUTE};
 use berth_model::RequestId;
 use berth_model::secret::SecretKind;

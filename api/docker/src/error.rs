@@ -3,9 +3,9 @@
 use berth_api_operations::access::Denied;
 use berth_api_operations::outcome::SchedulerStopping;
 use berth_api_operations::streams::StreamError;
-use berth_api_operations::translate::Invalid;
-use berth_api_operations::translate::fields::Refused;
 use berth_api_operations::{ErrorKind, OperationError};
+use berth_docker_notation::Invalid;
+use berth_docker_notation::fields::Refused;
 use berth_model::Rejection;
 use berth_scheduler::{ReadError, SubmitError};
 use hyper::StatusCode;

@@ -1,8 +1,8 @@
 //! Parses query parameters as Docker Engine does.
 
 use super::error::DockerError;
-use berth_api_operations::translate::Invalid;
-use berth_api_operations::translate::fields;
+use berth_docker_notation::Invalid;
+use berth_docker_notation::fields;
 use std::collections::BTreeMap;
 
 /// The supported query parameters of one request.

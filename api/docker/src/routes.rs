@@ -453,10 +453,8 @@ mod tests {
         let served = ROUTES.iter().filter(|(_, _, served)| matches!(served, Served::By(_)));
         let mut served: Vec<_> =
             served.map(|(method, path, _)| format!("{method} {path}")).collect();
-        let mut listed: Vec<_> = berth_api_operations::translate::fields::QUERIES
-            .iter()
-            .map(|(endpoint, _)| *endpoint)
-            .collect();
+        let mut listed: Vec<_> =
+            berth_docker_notation::fields::QUERIES.iter().map(|(endpoint, _)| *endpoint).collect();
         served.sort_unstable();
         listed.sort_unstable();
         assert_eq!(served, listed);

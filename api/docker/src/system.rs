@@ -4,12 +4,10 @@ use super::answer::{self, Answer};
 use super::call::Call;
 use super::error::DockerError;
 use berth_api_operations::access::Denied;
-use berth_api_operations::translate::container::DRIVER;
-use berth_api_operations::translate::version::{
-    API_VERSION, API_VERSION_MIN, ApiVersion, ENGINE_VERSION,
-};
-use berth_api_operations::translate::{network, time, volume};
 use berth_api_operations::{View, clock};
+use berth_docker_notation::container::DRIVER;
+use berth_docker_notation::version::{API_VERSION, API_VERSION_MIN, ApiVersion, ENGINE_VERSION};
+use berth_docker_notation::{network, time, volume};
 use berth_model::rejection::QuotaKind;
 use berth_model::{ClusterId, Endpoint, Host, HostFacts, HostState, VmState};
 use berth_scheduler::Fleet;

@@ -13,9 +13,9 @@ use crate::images::{pull, remove};
 use crate::lease::Lease;
 use crate::outcome;
 use crate::streams::{NodeStream, StreamChunk};
-use crate::translate::container::document;
-use crate::translate::network::host_gateway;
 use crate::{Context, ErrorKind, OperationError, Target, View};
+use berth_docker_notation::container::document;
+use berth_docker_notation::network::host_gateway;
 use berth_model::ContainerVm;
 use berth_model::builder::{
     BUILDER_LABEL, BUILDER_NAME, BuilderSettings, CACHE_VOLUME, PREPARE_ENGINE,

@@ -6,8 +6,8 @@
 use crate::access::Denied;
 use crate::outcome::SchedulerStopping;
 use crate::streams::StreamError;
-use crate::translate::Invalid;
-use crate::translate::fields::Refused;
+use berth_docker_notation::Invalid;
+use berth_docker_notation::fields::Refused;
 use berth_model::image::registry::RegistryErrorKind;
 use berth_model::stream::StreamRefusal;
 use berth_model::{ContainerId, Explanation, Rejection};
@@ -168,10 +168,7 @@ impl From<Invalid> for OperationError {
 
 impl From<Refused> for OperationError {
     fn from(refused: Refused) -> Self {
-        match refused {
-            Refused::Never { .. } => Self::bad(refused.to_string()),
-            Refused::NotYet { .. } => Self::not_implemented(refused.to_string()),
-        }
+        Invalid::from(refused).into()
     }
 }
 

@@ -8,7 +8,7 @@
 //! | module | job |
 //! |---|---|
 //! | [`containers`], [`images`], [`volumes`], [`volume_removal`], [`networks`], [`services`], [`secrets`], [`prune`], [`builder`] | the operations |
-//! | [`translate`] | Docker's notation for settings, which a container stores for `docker inspect` |
+//! | [`cluster`], [`cluster_reason`] | the cluster that a request selects, and why |
 //! | [`audit`] | the audit log |
 //! | [`controllers`] | the leader's background loops |
 //! | [`image_prefetch`] | copies images to the datastores that need them |
@@ -22,6 +22,8 @@ pub mod access;
 pub mod audit;
 pub mod builder;
 pub mod clock;
+pub mod cluster;
+pub mod cluster_reason;
 mod compat;
 pub mod containers;
 mod context;
@@ -42,7 +44,7 @@ pub mod secrets;
 pub mod services;
 mod shared;
 pub mod streams;
-pub mod translate;
+mod task_template;
 mod view;
 pub mod volume_removal;
 pub mod volumes;
@@ -52,3 +54,6 @@ pub use context::{Context, Operations, RetryKey};
 pub use error::{Cause, ErrorKind, OperationError};
 pub use shared::SharedState;
 pub use view::{Target, View};
+
+#[doc(hidden)]
+pub use compat::translate;

@@ -325,22 +325,30 @@ pub fn last_exit(vm: &ContainerVm) -> Option<&Exit> {
 mod tests {
     use super::*;
     use crate::controllers::testing::{Cell, host_id, vm_id};
-    use crate::translate::container::spec::ContainerOptions;
-    use crate::translate::container::tests::{exited, running, vm};
     use berth_model::PlacementRefusal;
 
     #[test]
     fn wait_condition_parameter_maps_to_awaited_event() {
         let first = Incarnation(0);
+        let mut cell = Cell::new(1);
+        cell.wait_with_volume(1, true);
+        cell.run(1, 1);
+        let vm = cell.fleet.container(vm_id(1)).unwrap();
+        let running = || vm.state.clone();
+        let exited = |code| VmState::Exited {
+            exit: berth_model::Exit { code, oom_killed: false, error: String::new() },
+            started_at: None,
+            finished_at: cell.fleet.time(),
+        };
         let check = |condition, state| {
-            awaited(condition, &vm(state, ContainerOptions::default()), first).unwrap()
+            awaited(condition, &ContainerVm { state, ..vm.clone() }, first).unwrap()
         };
         assert_eq!(check("", running()), Some(WaitCondition::Run(Epoch(1))));
         assert_eq!(check("not-running", exited(0)), None);
         assert_eq!(check("next-exit", exited(0)), Some(WaitCondition::Run(Epoch(2))));
         assert_eq!(check("next-exit", running()), Some(WaitCondition::Run(Epoch(1))));
         assert_eq!(check("removed", VmState::Created), Some(WaitCondition::Removal));
-        assert!(awaited("frob", &vm(running(), ContainerOptions::default()), first).is_err());
+        assert!(awaited("frob", vm, first).is_err());
     }
 
     #[test]

@@ -5,14 +5,14 @@
 
 use crate::images::Committer;
 use crate::images::remove::{apply_removal, builder_image, plan};
-use crate::translate::filter::Filters;
-use crate::translate::image as show;
-use crate::translate::volume::ANONYMOUS;
-use crate::translate::volume::filter_labels;
 use crate::volumes::owners::VolumeOwners;
 use crate::{
     Context, ErrorKind, OperationError, View, clock, containers, event_publisher, volumes,
 };
+use berth_docker_notation::filter::Filters;
+use berth_docker_notation::image as show;
+use berth_docker_notation::volume::ANONYMOUS;
+use berth_docker_notation::volume::filter_labels;
 use berth_model::command::CommandBody;
 use berth_model::{
     Bytes, ContainerVm, DockerAction, DockerEventBody, DockerEventSubject, Image, ImageId, Network,

@@ -3,8 +3,8 @@
 //! Guarantees: a secret's data is encrypted before it enters a command. No function returns it, and
 //! no error quotes it.
 
-use crate::translate::service::request::ServiceRequest;
 use crate::{Context, OperationError, View};
+use berth_docker_notation::service::request::ServiceRequest;
 use berth_model::command::CommandBody;
 use berth_model::secret::{Content, Secret, SecretCommand, SecretKind};
 use berth_model::service::ServiceSpec;

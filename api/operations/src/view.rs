@@ -8,8 +8,8 @@ use berth_model::stream::StreamRefusal;
 use berth_scheduler::Fleet;
 use std::sync::Arc;
 
-use crate::translate::image::reference::{self, Reference};
-use crate::translate::network::{self, Listed};
+use berth_docker_notation::image::reference::{self, Reference};
+use berth_docker_notation::network::{self, Listed};
 use berth_model::service::Service;
 use berth_model::{ContainerVm, Host, Image, Rejection, VmState};
 use berth_scheduler_core::fleet::Prefixed;

@@ -20,7 +20,7 @@ use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
 use berth_api_operations::access::RequiredAccess;
 use berth_api_operations::networks::attaching;
-use berth_api_operations::translate::network;
+use berth_docker_notation::network;
 use berth_model::command::{CommandBody, NewNetwork};
 use berth_model::network::{EXTERNAL_MTU, ExternalNetwork, KeptAddresses};
 use berth_model::view::{ContainerNetworkRequest, ContainerNetworkView, ListView, bounds};

@@ -18,9 +18,7 @@ use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
 use berth_api_operations::access::RequiredAccess;
 use berth_api_operations::networks::{self, REMOVE_STEP};
-use berth_api_operations::translate::network::{
-    ICC_OPTION, Ipam, IpamConfig, MTU_OPTION, NetworkRequest,
-};
+use berth_docker_notation::network::{ICC_OPTION, Ipam, IpamConfig, MTU_OPTION, NetworkRequest};
 use berth_model::Access;
 use berth_model::network::KeptAddresses;
 use berth_model::view::{EndpointNetworkView, ListView, NewNetworkRequest, bounds};

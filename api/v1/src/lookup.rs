@@ -3,7 +3,7 @@
 use super::call::Call;
 use super::errors::{Problem, ProblemKind};
 use berth_api_operations::access::{Caller, Denied};
-use berth_api_operations::translate::image::reference::{self, Reference};
+use berth_docker_notation::image::reference::{self, Reference};
 use berth_model::view::SYSTEM_ENDPOINT;
 use berth_model::{
     Cluster, ContainerVm, Datastore, Endpoint, EndpointId, Host, Image, Reservation, Rule, Token,

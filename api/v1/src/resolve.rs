@@ -4,9 +4,9 @@
 use super::errors::{Problem, ProblemKind};
 use super::lookup;
 use berth_api_operations::access::Caller;
+use berth_api_operations::cluster;
 use berth_api_operations::containers::create::ExplicitPlacement;
 use berth_api_operations::containers::reservation;
-use berth_api_operations::translate::cluster;
 use berth_model::container::RESERVATION_LABEL;
 use berth_model::endpoint::EndpointDefaults;
 use berth_model::endpoint_policy::CLUSTER_LABEL;

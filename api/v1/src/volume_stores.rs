@@ -5,18 +5,18 @@ use super::call::Call;
 use super::errors::{Problem, ProblemKind, gone};
 use super::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
 use super::page::Page;
-use super::parameter::{LIST, Parameter, READ, WRITE, fields};
-use super::request::{WriteRequest, read_response, reading, write_response};
+use super::parameter::{CHANGE, LIST, Parameter, READ, fields};
+use super::request::{WriteRequest, condition, read_response, reading, write_response};
 use super::revision::revision;
 use super::settings::bodies::{Put, StoreBody};
 use super::{lookup, nfs, show};
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
 use berth_api_operations::access::RequiredAccess;
-use berth_model::command::CommandBody;
+use berth_model::command::{CommandBody, Condition};
 use berth_model::view::{ListView, VolumeStoreRequest, VolumeStoreView, bounds};
 use berth_model::volume::StorePlace;
-use berth_model::{Access, Bytes, Endpoint, EndpointId, FeatureLevel, VolumeStore};
+use berth_model::{Access, Bytes, Endpoint, EndpointId, FeatureLevel, Subject, VolumeStore};
 use berth_scheduler::Fleet;
 use std::collections::BTreeMap;
 
@@ -84,7 +84,7 @@ pub const OPERATIONS: &[Operation] = &[
         needs: RequiredAccess::Cell(Access::Admin),
         tag: "volume-stores",
         summary: "Set where an endpoint's new volumes are created. Existing volumes do not move.",
-        parameters: &[&[ENDPOINT, LABEL], WRITE],
+        parameters: &[&[ENDPOINT, LABEL], CHANGE],
         body: Some(Body {
             schema: schema_of::<PutBody>,
             required: true,
@@ -102,7 +102,7 @@ pub const OPERATIONS: &[Operation] = &[
         needs: RequiredAccess::Cell(Access::Admin),
         tag: "volume-stores",
         summary: "Remove a volume store. Its volumes are kept.",
-        parameters: &[&[ENDPOINT, SPARE], WRITE],
+        parameters: &[&[ENDPOINT, SPARE], CHANGE],
         body: None,
         answers: &[ResponseSpec {
             status: 204,
@@ -150,12 +150,27 @@ async fn put(call: Call) -> Result<HttpResponse, Problem> {
     let endpoint = lookup::endpoint(&reading.fleet, call.path("endpoint"))?;
     let label = call.path("label");
     let set = set(&reading.fleet, endpoint, label, body)?;
-    write.submit(&call.api, EndpointId::SYSTEM, "set volume store", set).await?;
+    let condition = store_condition(&call, &reading.fleet, endpoint)?;
+    write.submit_if(&call.api, EndpointId::SYSTEM, "set volume store", condition, set).await?;
     let fleet = newest(&call.api);
     let store = fleet.volume_store(endpoint.id, label).ok_or_else(|| gone("store"))?;
     let etag = revision(&fleet, fleet.index());
     let view = show::volume_store(&fleet, endpoint.id, label, store);
     Ok(write_response(StatusCode::OK, &etag.0, &view))
+}
+
+/// `If-Match` fails after any change of the endpoint or its stores.
+fn store_condition(
+    call: &Call,
+    fleet: &Fleet,
+    endpoint: &Endpoint,
+) -> Result<Option<Condition>, Problem> {
+    let found = condition(call, fleet, Subject::Endpoint(endpoint.id), endpoint.meta.modified)?;
+    if found.is_some() && fleet.feature_level() < FeatureLevel::SAFEGUARDS {
+        let detail = "If-Match needs all schedulers to run this release; finish the upgrade";
+        return Err(Problem::new(ProblemKind::Conflict, detail));
+    }
+    Ok(found)
 }
 
 /// Builds the command that sets a volume store.
@@ -229,7 +244,10 @@ async fn delete(call: Call) -> Result<HttpResponse, Problem> {
     }
     let label = label.to_owned();
     let remove = CommandBody::SetVolumeStore { endpoint: endpoint.id, label, store: None };
-    write.submit(&call.api, EndpointId::SYSTEM, "remove volume store", remove).await?;
+    let condition = store_condition(&call, &reading.fleet, endpoint)?;
+    write
+        .submit_if(&call.api, EndpointId::SYSTEM, "remove volume store", condition, remove)
+        .await?;
     Ok(HttpResponse::NoContent().finish())
 }
 

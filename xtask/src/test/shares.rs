@@ -47,7 +47,7 @@ pub static SHARES: [Share; 12] = [
             tests("workloads", "", Tests::Listed(WORKLOADS)),
             tests("parsers, 10 s each", "", Tests::Parsers { seconds: 10 }),
         ],
-        covers: "api/docker/ translate/ guest/src/ node/images/ node/src/vm/ compose parsers",
+        covers: "api/docker/ guest/src/ node/images/ node/src/vm/ compose parsers",
         required_by: "",
     },
     Share {
@@ -111,7 +111,7 @@ pub static SHARES: [Share; 12] = [
         name: "installed",
         minutes: 7,
         parts: &[tests("installed", "", Tests::Listed(INSTALLED))],
-        covers: "cli/src/setup/ cli/src/daemon/ auth/ pki/ clock signing join translate/",
+        covers: "cli/src/setup/ cli/src/daemon/ auth/ pki/ clock signing join notation/",
         required_by: "",
     },
 ];

@@ -7,7 +7,7 @@ use crate::answer::BodySender;
 use crate::error::DockerError;
 use crate::upload::{Upload, unreadable};
 use berth_api_operations::containers::compression;
-use berth_api_operations::translate::dockerfile::LENGTH_MAX;
+use berth_docker_notation::dockerfile::LENGTH_MAX;
 use bytes::{Buf as _, Bytes};
 use flate2::read::MultiGzDecoder;
 use http_body_util::BodyExt as _;

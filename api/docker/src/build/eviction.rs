@@ -7,8 +7,8 @@
 use super::engine::Engine;
 use crate::error::DockerError;
 use berth_api_operations::clock;
-use berth_api_operations::translate::image::reference::{self, Reference};
-use berth_api_operations::translate::time;
+use berth_docker_notation::image::reference::{self, Reference};
+use berth_docker_notation::time;
 use berth_model::Timestamp;
 use berth_model::builder::CACHE_VOLUME;
 use hyper::{Method, StatusCode};

@@ -23,7 +23,7 @@ use super::answer::{self, Answer};
 use super::call::Call;
 use super::error::DockerError;
 use super::takeover;
-use berth_api_operations::translate::filter::Filters;
+use berth_docker_notation::filter::Filters;
 use berth_model::builder::CACHE_VOLUME;
 use engine::{Engine, query};
 use hyper::header::UPGRADE;

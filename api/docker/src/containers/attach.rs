@@ -24,7 +24,7 @@ use berth_api_operations::containers::input::{AtEof, SessionEnd, Stdin, feed};
 use berth_api_operations::containers::output::{self, ClientGone, Forwarded, OutputSink};
 use berth_api_operations::containers::{follow_migration, logs};
 use berth_api_operations::streams::StreamError;
-use berth_api_operations::translate::container::detach::DetachKeys;
+use berth_docker_notation::container::detach::DetachKeys;
 use berth_model::stream::{OutputFrom, StreamRequest};
 use berth_model::{ContainerVm, DockerAction, Epoch};
 use hyper::body::Body as _;

@@ -5,8 +5,8 @@ use crate::call::Call;
 use crate::error::DockerError;
 use berth_api_operations::OperationError;
 use berth_api_operations::containers::change;
-use berth_api_operations::translate::container::{signal, update};
-use berth_api_operations::translate::{fields, name};
+use berth_docker_notation::container::{signal, update};
+use berth_docker_notation::{fields, name};
 use hyper::StatusCode;
 use serde_json::{Value, json};
 

@@ -9,7 +9,7 @@ use berth_api_operations::containers::archive::{self as copying, Copy};
 use berth_api_operations::containers::download;
 use berth_api_operations::containers::guest_operations::{open, request_reply};
 use berth_api_operations::containers::guest_replies::{Changes, Processes};
-use berth_api_operations::translate::container::{archive, top};
+use berth_docker_notation::container::{archive, top};
 use berth_model::DockerAction;
 use berth_model::container::guest_operation::{ChangeKind, GuestOperation};
 use futures_util::TryStreamExt;

@@ -8,7 +8,7 @@ use crate::call::Call;
 use crate::peer::Peer;
 use crate::takeover::{RawConnection, Reader, Writer};
 use berth_api_operations::containers::input::{AtEof, Stdin};
-use berth_api_operations::translate::container::detach::DetachKeys;
+use berth_docker_notation::container::detach::DetachKeys;
 use bytes::{Bytes, BytesMut};
 use std::io;
 use std::sync::Arc;

@@ -8,8 +8,8 @@ use berth_api_operations::containers::logs::{Log, LogQuery};
 use berth_api_operations::containers::output::ClientGone;
 use berth_api_operations::outcome;
 use berth_api_operations::streams::StreamError;
-use berth_api_operations::translate::container::{log, read_request};
-use berth_api_operations::translate::time;
+use berth_docker_notation::container::{log, read_request};
+use berth_docker_notation::time;
 use berth_model::{ContainerVm, Timestamp, VmState};
 use std::time::Duration;
 

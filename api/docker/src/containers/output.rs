@@ -4,9 +4,9 @@
 use crate::answer::BodySender;
 use berth_api_operations::containers::output::{ClientGone, OutputSink};
 use berth_api_operations::streams::StreamError;
-use berth_api_operations::translate::container::exec;
-use berth_api_operations::translate::container::frame::{self, Channel, LineFrames, LineTimes};
-use berth_api_operations::translate::time;
+use berth_docker_notation::container::exec;
+use berth_docker_notation::container::frame::{self, Channel, LineFrames, LineTimes};
+use berth_docker_notation::time;
 use berth_model::guest::StartFailure;
 use berth_model::stream::OutputStream;
 use bytes::Bytes;

@@ -4,7 +4,7 @@ use crate::answer::{self, Answer};
 use crate::call::Call;
 use crate::error::DockerError;
 use berth_api_operations::prune;
-use berth_api_operations::translate::filter::Filters;
+use berth_docker_notation::filter::Filters;
 use hyper::StatusCode;
 use serde_json::json;
 

@@ -4,7 +4,7 @@ use crate::answer::{self, Answer};
 use crate::call::Call;
 use crate::error::DockerError;
 use berth_api_operations::containers::run;
-use berth_api_operations::translate::container::signal;
+use berth_docker_notation::container::signal;
 use berth_model::ContainerVm;
 use berth_model::container::StopOrder;
 use hyper::StatusCode;

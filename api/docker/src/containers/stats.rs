@@ -8,7 +8,7 @@ use berth_api_operations::containers::follow_migration;
 use berth_api_operations::containers::output::ClientGone;
 use berth_api_operations::outcome;
 use berth_api_operations::streams::{StreamChunk, StreamError, StreamReceiver, StreamSender};
-use berth_api_operations::translate::container::stats;
+use berth_docker_notation::container::stats;
 use berth_model::stream::{Sample, StreamRequest};
 use berth_model::{ContainerId, ContainerVm, Host, HostId, VmState};
 use berth_scheduler::{Fleet, Fleets};

@@ -5,7 +5,7 @@ use crate::answer::Answer;
 use crate::call::Call;
 use crate::error::DockerError;
 use berth_api_operations::images::load::{self, Load, LoadEvent};
-use berth_api_operations::translate::image::{platform, transfer};
+use berth_docker_notation::image::{platform, transfer};
 use http_body_util::BodyExt;
 
 pub async fn load(mut call: Call) -> Result<Answer, DockerError> {

@@ -6,7 +6,7 @@
 use crate::answer::{self, Answer, BodySender};
 use crate::error::DockerError;
 use berth_api_operations::audit::LateOutcome;
-use berth_api_operations::translate::image::transfer;
+use berth_docker_notation::image::transfer;
 use bytes::Bytes;
 use serde_json::Value;
 use tokio::sync::watch;

@@ -6,8 +6,8 @@ use crate::answer::Answer;
 use crate::call::Call;
 use crate::error::DockerError;
 use berth_api_operations::images::pull::{self, Pull, PullEvent};
-use berth_api_operations::translate::image::platform;
-use berth_api_operations::translate::image::transfer::{self, TransferDirection};
+use berth_docker_notation::image::platform;
+use berth_docker_notation::image::transfer::{self, TransferDirection};
 
 /// Serves `POST /images/create`, which is either a pull or an import.
 pub async fn create(call: Call) -> Result<Answer, DockerError> {

@@ -6,7 +6,7 @@ use crate::answer::Answer;
 use crate::call::Call;
 use crate::error::DockerError;
 use berth_api_operations::images::push::{self, Push, PushEvent};
-use berth_api_operations::translate::image::transfer::{self, TransferDirection};
+use berth_docker_notation::image::transfer::{self, TransferDirection};
 
 pub async fn push(call: Call) -> Result<Answer, DockerError> {
     let credentials = registry::credentials(&call)?;

@@ -7,7 +7,7 @@ use base64::Engine as _;
 use base64::alphabet::{STANDARD, URL_SAFE};
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use berth_api_operations::images::registry;
-use berth_api_operations::translate::image::search;
+use berth_docker_notation::image::search;
 use berth_model::image::registry::{Credentials, SearchOrder};
 use hyper::StatusCode;
 use hyper::header::{HeaderName, HeaderValue};

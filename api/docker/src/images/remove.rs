@@ -5,8 +5,8 @@ use crate::call::Call;
 use crate::error::DockerError;
 use berth_api_operations::images::remove;
 use berth_api_operations::prune;
-use berth_api_operations::translate::filter::Filters;
-use berth_api_operations::translate::image::{platform, reference};
+use berth_docker_notation::filter::Filters;
+use berth_docker_notation::image::{platform, reference};
 use hyper::StatusCode;
 use serde_json::{Value, json};
 

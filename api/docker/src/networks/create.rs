@@ -5,8 +5,8 @@ use crate::answer::Answer;
 use crate::call::{Call, created};
 use crate::error::DockerError;
 use berth_api_operations::networks;
-use berth_api_operations::translate::fields;
-use berth_api_operations::translate::network::{NetworkRequest, ignored_options_warning};
+use berth_docker_notation::fields;
+use berth_docker_notation::network::{NetworkRequest, ignored_options_warning};
 
 use serde_json::{Map, Value, json};
 

@@ -3,8 +3,8 @@
 use crate::answer::{self, Answer};
 use crate::call::Call;
 use crate::error::DockerError;
-use berth_api_operations::translate::filter::Filters;
 use berth_api_operations::{networks, prune};
+use berth_docker_notation::filter::Filters;
 use hyper::StatusCode;
 use serde_json::json;
 

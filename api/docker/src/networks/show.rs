@@ -3,9 +3,9 @@
 use crate::answer::{self, Answer};
 use crate::call::Call;
 use crate::error::DockerError;
-use berth_api_operations::translate::filter::Filters;
-use berth_api_operations::translate::network::{self, Listed};
 use berth_api_operations::{OperationError, View, networks};
+use berth_docker_notation::filter::Filters;
+use berth_docker_notation::network::{self, Listed};
 use berth_model::{ContainerVm, Timestamp, VmState};
 use hyper::StatusCode;
 use serde_json::Value;

@@ -9,9 +9,10 @@ use crate::answer::{self, Answer};
 use crate::call::{Call, created};
 use crate::error::DockerError;
 use crate::images::registry;
-use berth_api_operations::services;
-use berth_api_operations::translate::filter::Filters;
-use berth_api_operations::translate::service;
+use berth_api_operations::services::{self, ServiceDefinition};
+use berth_docker_notation::filter::Filters;
+use berth_docker_notation::service;
+use berth_docker_notation::service::request::ServiceRequest;
 use hyper::StatusCode;
 use serde_json::{Value, json};
 
@@ -40,7 +41,8 @@ pub(super) async fn create(mut call: Call) -> Result<Answer, DockerError> {
     let spec = read_json(&mut call).await?;
     // Ignore malformed registry credentials, as `docker pull` does.
     let credentials = registry::credentials(&call).unwrap_or_default();
-    let (id, warnings) = services::create(&call, &view, spec, credentials).await?;
+    let definition = ServiceDefinition::new(&call, &view, None, ServiceRequest::read(spec)?)?;
+    let (id, warnings) = services::store(&call, &view, definition, None, credentials).await?;
     Ok(created(id.to_string(), &json!({"ID": id, "Warnings": warnings})))
 }
 
@@ -56,7 +58,9 @@ pub(super) async fn update(mut call: Call) -> Result<Answer, DockerError> {
     let warnings = match call.query.text("rollback") {
         "" | "none" => {
             let credentials = registry::credentials(&call).unwrap_or_default();
-            services::update(&call, &view, service, Some(version), spec, credentials).await?
+            let definition =
+                ServiceDefinition::new(&call, &view, Some(service), ServiceRequest::read(spec)?)?;
+            services::store(&call, &view, definition, Some(version), credentials).await?.1
         }
         "previous" => {
             services::roll_back(&call, &view, service.id, Some(version)).await?;

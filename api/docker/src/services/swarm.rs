@@ -5,9 +5,9 @@ use crate::call::Call;
 use crate::error::DockerError;
 use berth_api_operations::View;
 use berth_api_operations::services::{self, lookup};
-use berth_api_operations::translate::filter::Filters;
-use berth_api_operations::translate::service::node;
-use berth_api_operations::translate::service::swarm::{self, InitRequest};
+use berth_docker_notation::filter::Filters;
+use berth_docker_notation::service::node;
+use berth_docker_notation::service::swarm::{self, InitRequest};
 use hyper::StatusCode;
 use serde_json::{Value, json};
 

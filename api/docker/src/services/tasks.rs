@@ -5,8 +5,8 @@ use crate::answer::{self, Answer};
 use crate::call::Call;
 use crate::error::DockerError;
 use berth_api_operations::services::lookup;
-use berth_api_operations::translate::filter::Filters;
-use berth_api_operations::translate::service::task;
+use berth_docker_notation::filter::Filters;
+use berth_docker_notation::service::task;
 use hyper::StatusCode;
 
 pub async fn list(call: &Call) -> Result<Answer, DockerError> {

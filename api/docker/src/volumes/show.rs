@@ -1,7 +1,7 @@
 //! Volumes as `docker volume` shows them.
 
-use berth_api_operations::translate::time;
 use berth_api_operations::volumes::owners::VolumeOwners;
+use berth_docker_notation::time;
 use berth_model::{Bytes, HostState, Volume, VolumeId, VolumePlace};
 use berth_scheduler::Fleet;
 use serde_json::{Value, json};

@@ -2,8 +2,8 @@
 
 use super::run;
 use crate::outcome::rejection_message;
-use crate::translate::container::signal::SIGKILL;
 use crate::{Context, OperationError, Target};
+use berth_docker_notation::container::signal::SIGKILL;
 use berth_model::command::{CommandBody, Condition, ContainerUpdate};
 use berth_model::container::StopOrder;
 use berth_model::stream::StreamRequest;

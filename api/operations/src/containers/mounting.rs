@@ -10,14 +10,15 @@
 //! Guarantees: if the create fails, the anonymous volumes created for it are removed. Named volumes
 //! remain, as with Docker Engine.
 
+use crate::cluster;
 use crate::containers::files::binds;
-use crate::translate::container::{devices, secret_labels};
-use crate::translate::volume::mounts::{self, VolumeMountRequest};
-use crate::translate::volume::{VolumeSettings, bind, check_driver};
-use crate::translate::{Invalid, POD_ADVICE, cluster};
 use crate::volumes::create::{self, PlannedVolume};
 use crate::volumes::{place, remove_unused};
 use crate::{Context, OperationError, View};
+use berth_docker_notation::container::{devices, secret_labels};
+use berth_docker_notation::volume::mounts::{self, VolumeMountRequest};
+use berth_docker_notation::volume::{VolumeSettings, bind, check_driver};
+use berth_docker_notation::{Invalid, POD_ADVICE};
 use berth_model::Record;
 use berth_model::container::NetworkMode;
 use berth_model::container::definition::ContainerDefinition;

@@ -4,10 +4,10 @@
 use crate::containers::files;
 use crate::outcome::{self, StartOutcome};
 use crate::relocation::StartTurn;
-use crate::translate::POD_ADVICE;
-use crate::translate::container::{self};
 use crate::volumes::{self, place};
 use crate::{Context, ErrorKind, OperationError, Target};
+use berth_docker_notation::POD_ADVICE;
+use berth_docker_notation::container::{self};
 use berth_model::command::CommandBody;
 use berth_model::container::StopOrder;
 use berth_model::stream::StreamRequest;

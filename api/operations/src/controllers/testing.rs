@@ -1,6 +1,6 @@
 //! A test fixture: a fleet with volumes, and container VMs that mount them.
 
-use crate::translate::container::spec::{self, ContainerOptions, PlacementScope};
+use berth_docker_notation::container::spec::{self, ContainerOptions, PlacementScope};
 use berth_model::cluster::host::{Accelerator, DatastoreFacts, Supply};
 use berth_model::command::{
     Bootstrap, Command, CommandBody, Decision, NewContainer, NewImage, NewVolume, PlaceItem,

@@ -3,8 +3,8 @@
 use super::{Committer, format_id, host_on, image_store};
 use crate::controllers::image_gc;
 use crate::streams::{StreamChunk, StreamError, StreamReceiver, StreamSender};
-use crate::translate::image::image_config::{self, ImageMetadata};
 use crate::{Context, OperationError};
+use berth_docker_notation::image::image_config::{self, ImageMetadata};
 use berth_model::stream::{ImageRecipe, LoadedImage, StreamRequest};
 use berth_model::{DockerAction, Host, ImageId};
 use bytes::Bytes;

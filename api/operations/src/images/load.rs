@@ -3,8 +3,8 @@
 use super::{Committer, format_id, host_on, image_store};
 use crate::controllers::image_gc;
 use crate::streams::{StreamChunk, StreamError, StreamReceiver, StreamSender};
-use crate::translate::image::reference;
 use crate::{Context, OperationError};
+use berth_docker_notation::image::reference;
 use berth_model::ImageId;
 use berth_model::stream::StreamRequest;
 use berth_model::{DatastoreId, DockerAction};

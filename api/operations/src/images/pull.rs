@@ -3,8 +3,8 @@
 use super::{Committer, check_allowed, host_on, image_store};
 use crate::controllers::image_gc;
 use crate::streams::{StreamChunk, StreamError, StreamReceiver, StreamSender};
-use crate::translate::image::reference::{self, Reference};
 use crate::{Context, OperationError};
+use berth_docker_notation::image::reference::{self, Reference};
 use berth_model::image::registry::RegistryErrorKind::{Missing, Unauthorized};
 use berth_model::image::registry::{Credentials, LayerStep};
 use berth_model::image::registry::{PullOrder, PullSelector};
@@ -44,7 +44,9 @@ pub async fn open(
     // Skip the image quota check if the endpoint already has an image with this name: that image
     // may be up to date, so the pull may need no space.
     let references = view.fleet.images_of(view.endpoint).flat_map(|image| &image.references);
-    if !references.map(|it| crate::translate::container::removal::name_of(it)).any(|it| it == name)
+    if !references
+        .map(|it| berth_docker_notation::container::removal::name_of(it))
+        .any(|it| it == name)
     {
         view.fleet
             .check_image_quota(view.endpoint, berth_model::Bytes(1))
@@ -57,7 +59,9 @@ pub async fn open(
         .fleet
         .images_of(view.endpoint)
         .flat_map(|image| image.references.iter().map(|reference| (reference.clone(), image.id)))
-        .filter(|(reference, _)| crate::translate::container::removal::name_of(reference) == name)
+        .filter(|(reference, _)| {
+            berth_docker_notation::container::removal::name_of(reference) == name
+        })
         .collect();
     let display_name = match &selector {
         PullSelector::Tag(tag) => format!("{name}:{tag}"),

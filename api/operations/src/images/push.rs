@@ -2,10 +2,10 @@
 
 use super::{Committer, check_allowed, datastore_of, host_on};
 use crate::streams::{StreamChunk, StreamReceiver, StreamSender};
-use crate::translate::container::removal::name_of;
-use crate::translate::image::platform;
-use crate::translate::image::reference::{self, Reference};
 use crate::{Context, OperationError, View};
+use berth_docker_notation::container::removal::name_of;
+use berth_docker_notation::image::platform;
+use berth_docker_notation::image::reference::{self, Reference};
 use berth_model::command::CommandBody;
 use berth_model::image::registry::{Credentials, LayerStep, PushOrder, Repository};
 use berth_model::stream::StreamRequest;

@@ -2,8 +2,8 @@
 
 use super::{check_allowed, host_on, image_store};
 use crate::streams::{StreamChunk, StreamError};
-use crate::translate::image::reference::{self, Reference};
 use crate::{Context, OperationError, View};
+use berth_docker_notation::image::reference::{self, Reference};
 use berth_model::Image;
 use berth_model::image::is_digest;
 use berth_model::image::registry::{

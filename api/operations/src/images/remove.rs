@@ -1,9 +1,9 @@
 //! Tags and removes images.
 
 use super::{Committer, format_id};
-use crate::translate::container::removal::{self, Conflict, Removal, RemovalContext};
-use crate::translate::image::reference::{self, Reference};
 use crate::{Context, OperationError, View};
+use berth_docker_notation::container::removal::{self, Conflict, Removal, RemovalContext};
+use berth_docker_notation::image::reference::{self, Reference};
 use berth_model::command::{CommandBody, RemovedImage};
 use berth_model::{DockerAction, Image, ImageId};
 

@@ -4,10 +4,10 @@
 use super::{Committer, datastore_of, format_id};
 use crate::containers::download::{Chunks, send_archive};
 use crate::controllers::host_among;
-use crate::translate::container::removal::name_of;
-use crate::translate::image::platform;
-use crate::translate::image::reference::{self, Reference};
 use crate::{Context, OperationError, View};
+use berth_docker_notation::container::removal::name_of;
+use berth_docker_notation::image::platform;
+use berth_docker_notation::image::reference::{self, Reference};
 use berth_model::stream::{SavedImage, StreamRequest};
 use berth_model::{DatastoreId, DockerAction, EndpointId, Host, Image, ImageId};
 use berth_scheduler::Fleet;

@@ -11,9 +11,9 @@
 //! network of that release, and all other network options are refused.
 
 use super::OLDER_HOSTS;
-use crate::translate::network::nic::NicOptions;
-use crate::translate::network::{self, host_gateway, ports};
 use crate::{Context, OperationError, View};
+use berth_docker_notation::network::nic::NicOptions;
+use berth_docker_notation::network::{self, host_gateway, ports};
 use berth_model::command::CommandBody;
 use berth_model::container::NetworkMode;
 use berth_model::container::definition::{NetworkDefinition, NicSelection};

@@ -6,9 +6,9 @@
 
 use super::{attaching, check_supported};
 use crate::streams::StreamError;
-use crate::translate::network::nic::NicOptions;
-use crate::translate::network::{Listed, NONE};
 use crate::{Context, OperationError, View};
+use berth_docker_notation::network::nic::NicOptions;
+use berth_docker_notation::network::{Listed, NONE};
 use berth_model::command::CommandBody;
 use berth_model::container::NetworkMode;
 use berth_model::stream::{StreamRefusal, StreamRequest};

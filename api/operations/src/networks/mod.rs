@@ -12,8 +12,8 @@
 pub mod attaching;
 pub mod connect;
 
-use crate::translate::network::{self, Listed, NetworkRequest, nic};
 use crate::{Context, OperationError, View, outcome};
+use berth_docker_notation::network::{self, Listed, NetworkRequest, nic};
 use berth_model::command::{CommandBody, NewNetwork};
 use berth_model::service::TaskPhase;
 use berth_model::{ContainerVm, NetworkId, Rejection};

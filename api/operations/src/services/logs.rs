@@ -8,8 +8,8 @@
 use crate::containers::logs::{Log, LogQuery};
 use crate::containers::output::{ClientGone, OutputSink};
 use crate::outcome::{self, SchedulerStopping};
-use crate::translate::service::task::host_of;
 use crate::{Context, OperationError};
+use berth_docker_notation::service::task::host_of;
 use berth_model::service::Service;
 use berth_model::stream::OutputStream;
 use berth_model::{

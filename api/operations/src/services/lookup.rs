@@ -3,10 +3,10 @@
 //! Guarantees: the host of every listed task is a listed node. A tenant sees no other host, except
 //! the [own node](own_node). The tasks of a removed service are never listed.
 
-use crate::translate::filter::Filters;
-use crate::translate::service::node::Node;
-use crate::translate::service::task::{self, ListedTask};
 use crate::{Context, OperationError, View};
+use berth_docker_notation::filter::Filters;
+use berth_docker_notation::service::node::Node;
+use berth_docker_notation::service::task::{self, ListedTask};
 use berth_model::service::Service;
 use berth_model::{ContainerVm, Host, HostId};
 use std::collections::{BTreeMap, BTreeSet};

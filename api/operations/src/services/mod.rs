@@ -1,7 +1,7 @@
-//! The operations on services. They take Docker's `ServiceSpec` as JSON.
+//! The operations on services. They take a [`ServiceDefinition`].
 //!
 //! ```text
-//!  create, update ─► plan: translate, pull the image, try one task ─► ServiceCommand
+//!  store ─► plan: pull the image, try one task ─► ServiceCommand
 //!  controller, on the leader ─► tasks ─► the operations on containers
 //! ```
 //!
@@ -9,6 +9,7 @@
 //! credentials are used for the pull only, and are never stored.
 
 mod controller;
+mod definition;
 pub mod logs;
 pub mod lookup;
 mod plan;
@@ -16,15 +17,15 @@ pub mod swarm;
 pub mod tasks;
 mod volumes;
 
+pub use definition::ServiceDefinition;
 pub use plan::PlannedService;
 
 use crate::{Context, ErrorKind, OperationError, View};
 use berth_model::command::{CommandBody, Principal};
 use berth_model::image::registry::Credentials;
-use berth_model::service::{Service, ServiceCommand};
+use berth_model::service::ServiceCommand;
 use berth_model::{Command, FeatureLevel, Rejection, RequestId, ServiceId};
 use berth_scheduler::{Fleet, SubmitError};
-use serde_json::Value;
 
 /// The step of a request that removes a service; see [`Context::submit_step`].
 pub const REMOVE_STEP: &str = "remove service";
@@ -47,37 +48,29 @@ pub fn check_supported(view: &View) -> Result<(), OperationError> {
     })
 }
 
-/// Creates a service, which turns on the endpoint's swarm mode. Returns the service's ID, with
-/// warnings for the client. A spec without a name gets a generated name.
-pub async fn create(
+/// Creates a service, which turns on the endpoint's swarm mode, or replaces its spec unless
+/// `version` is set and stale. Returns the service's ID, with warnings for the client.
+pub async fn store(
     context: &Context,
     view: &View,
-    spec: Value,
+    definition: ServiceDefinition<'_>,
+    version: Option<u64>,
     credentials: Credentials,
 ) -> Result<(ServiceId, Vec<String>), OperationError> {
-    let PlannedService { id, spec, warnings, .. } =
-        plan::plan(context, view, None, spec, Some(credentials)).await?;
-    submit(context, view, CREATE_STEP, ServiceCommand::Create { id, spec }).await?;
-    Ok((id, warnings))
-}
-
-/// Replaces the spec of a service, unless `version` is set and stale. Returns warnings.
-pub async fn update(
-    context: &Context,
-    view: &View,
-    service: &Service,
-    version: Option<u64>,
-    spec: Value,
-    credentials: Credentials,
-) -> Result<Vec<String>, OperationError> {
+    let current = definition.current;
     // Apply checks the version too, but only after the pull.
-    if version.is_some_and(|version| version != service.version())
+    if let Some(service) = current
+        && version.is_some_and(|version| version != service.version())
         && !context.has_done(&view.fleet, UPDATE_STEP)
     {
         return Err(refusal(Rejection::ConditionFailed { modified: service.version() }.into()));
     }
     let PlannedService { id, spec, mut warnings, .. } =
-        plan::plan(context, view, Some(service), spec, Some(credentials)).await?;
+        plan::plan(context, view, definition, Some(credentials)).await?;
+    if current.is_none() {
+        submit(context, view, CREATE_STEP, ServiceCommand::Create { id, spec }).await?;
+        return Ok((id, warnings));
+    }
     submit(context, view, UPDATE_STEP, ServiceCommand::Update { id, version, spec }).await?;
     if context.newest().hold_on(&berth_model::Record::Service(id)).is_some() {
         warnings.push(
@@ -86,7 +79,7 @@ pub async fn update(
                 .to_owned(),
         );
     }
-    Ok(warnings)
+    Ok((id, warnings))
 }
 
 /// Returns a service to its previous spec, unless `version` is set and stale.
@@ -109,15 +102,15 @@ pub async fn remove(context: &Context, view: &View, id: ServiceId) -> Result<(),
     submit(context, view, REMOVE_STEP, ServiceCommand::Remove { id }).await
 }
 
-/// Checks a spec as [`create`] does, or as [`update`] does for the service `current`, and changes
-/// nothing. If the image would have to be pulled, the checks that need the image are left out.
-pub async fn dry_run(
+/// Checks a definition as [`store`] does, and changes nothing. If the image would have to be pulled,
+/// the checks that need the image are left out.
+pub async fn preview(
     context: &Context,
     view: &View,
-    current: Option<&Service>,
-    spec: Value,
+    definition: ServiceDefinition<'_>,
 ) -> Result<PlannedService, OperationError> {
-    let planned = plan::plan(context, view, current, spec, None).await?;
+    let current = definition.current;
+    let planned = plan::plan(context, view, definition, None).await?;
     if !planned.is_image_missing {
         let (id, spec) = (planned.id, planned.spec.clone());
         let command = match current {
@@ -154,3 +147,6 @@ fn refusal(error: SubmitError) -> OperationError {
         error.into()
     }
 }
+
+#[doc(hidden)]
+pub use crate::compat::definition::in_services::*;

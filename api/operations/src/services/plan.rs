@@ -1,24 +1,23 @@
-//! Resolves a client's spec against the endpoint: its names, its image and its volumes.
+//! Resolves a service's definition against the endpoint: its image and its volumes.
 //!
 //! Guarantees: while the task template is unchanged, a service keeps its image, even if the tag has
 //! moved. A new template has passed the checks of a container create.
 
-use super::{check_supported, tasks, volumes};
+use super::{ServiceDefinition, tasks, volumes};
 use crate::images::pull::{self, PullEvent};
-use crate::translate::container::spec;
-use crate::translate::image::reference::{self, Reference};
-use crate::translate::name;
-use crate::translate::service::request::ServiceRequest;
-use crate::translate::service::sample::{decode, sample_task};
-use crate::translate::service::{Draft, EndpointObjects};
-use crate::{Context, ErrorKind, OperationError, View, networks};
+use crate::task_template::sample_task;
+use crate::{Context, ErrorKind, OperationError, View};
+use berth_docker_notation::container::spec;
+use berth_docker_notation::image::reference::{self, Reference};
+use berth_docker_notation::service::Draft;
 use berth_model::image::registry::Credentials;
-use berth_model::rejection::NameKind;
 use berth_model::service::{Service, ServiceSpec, Template};
-use berth_model::{ContainerSpec, ImageId, Rejection, ServiceId};
+use berth_model::{ContainerSpec, ImageId, ServiceId};
 use berth_scheduler_core::whatif::check_growth;
-use serde_json::Value;
 use std::sync::Arc;
+
+const PRIVATE_IMAGE_ADVICE: &str =
+    "; pull a private image first, or use the Docker CLI's --with-registry-auth";
 
 /// A spec that is resolved, but has not been committed.
 #[derive(Debug)]
@@ -34,24 +33,17 @@ pub struct PlannedService {
 pub(super) async fn plan(
     context: &Context,
     view: &View,
-    current: Option<&Service>,
-    spec: Value,
+    ServiceDefinition { id, current, mut draft, template }: ServiceDefinition<'_>,
     credentials: Option<Credentials>,
 ) -> Result<PlannedService, OperationError> {
-    check_supported(view)?;
-    let id =
-        current.map_or_else(|| ServiceId::from_bytes(context.new_id("service id")), |it| it.id);
-    let mut draft = translate(view, id, current, spec)?;
-    volumes::limit_writers(view, id, &mut draft)?;
+    volumes::limit_writers(view, id, &template, &mut draft)?;
     let old = current.map(|service| &service.spec.template);
     if let Some(old) = old.filter(|old| draft.template_id(old.image) == old.id) {
         draft.spec.template = Arc::clone(old);
         return Ok(planned(id, draft, false));
     }
     // Find the errors that need no image before a pull, which may take long.
-    spec::check(
-        &decode(&draft.spec.template, sample_task(id, &draft.spec.name, 1, 0))?.definition,
-    )?;
+    spec::check(&template.task(sample_task(id, &draft.spec.name, 1, 0))?.0)?;
     let reference = draft.spec.template.image_reference.clone();
     let image = match (find_image(view, &reference, old)?, credentials) {
         (Some(image), _) => image,
@@ -115,42 +107,6 @@ fn planned(id: ServiceId, draft: Draft, is_image_missing: bool) -> PlannedServic
     PlannedService { id, spec: draft.spec, warnings: draft.warnings, is_image_missing }
 }
 
-fn translate(
-    view: &View,
-    id: ServiceId,
-    current: Option<&Service>,
-    spec: Value,
-) -> Result<Draft, OperationError> {
-    let mut request = ServiceRequest::read(spec)?;
-    if request.name.is_empty() {
-        // The name derives from the ID, so that a retry generates it again.
-        let random = u64::from_be_bytes(std::array::from_fn(|position| id.as_bytes()[position]));
-        request.name = current.map_or_else(|| name::generate(random, 1), |it| it.name().to_owned());
-    }
-    if view.fleet.service_named(view.endpoint, &request.name).is_some_and(|other| other.id != id) {
-        let (kind, name) = (NameKind::Service, request.name);
-        return Err(Rejection::NameTaken { kind, name, holder: None }.into());
-    }
-    let kept =
-        current.map(|it| crate::secrets::kept_for(&view.fleet, &it.spec)).unwrap_or_default();
-    let objects = EndpointObjects {
-        networks: view.networks(),
-        secrets: view
-            .fleet
-            .secrets_of(view.endpoint)
-            .filter(|it| !it.is_removed())
-            .chain(&kept)
-            .collect(),
-        hosts: view.fleet.hosts_allowed(view.endpoint).collect(),
-    };
-    let draft = Draft::new(request, &objects);
-    let draft = draft.map_err(|invalid| OperationError::from(invalid).into_dependency())?;
-    if !draft.spec.ports.is_empty() {
-        networks::check_supported(view)?;
-    }
-    Ok(draft)
-}
-
 /// Returns `None` if the image must be pulled. A reference that the endpoint no longer has still
 /// means the image of the `old` template.
 fn find_image(
@@ -186,7 +142,7 @@ async fn pull_image(
             Err(error) => break error,
         }
     };
-    let advice = if pull.is_denied { "; a private image needs --with-registry-auth" } else { "" };
+    let advice = if pull.is_denied { PRIVATE_IMAGE_ADVICE } else { "" };
     let is_of_registry = matches!(error.kind, ErrorKind::NotFound | ErrorKind::Internal);
     Err(OperationError {
         kind: if is_of_registry { ErrorKind::MissingDependency } else { error.kind },

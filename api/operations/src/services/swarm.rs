@@ -2,9 +2,9 @@
 //! cell's hosts and schedulers stay as they are.
 
 use super::{check_supported, lookup, submit};
-use crate::translate::network;
-use crate::translate::service::swarm::InitRequest;
 use crate::{Context, ErrorKind, OperationError, View, networks};
+use berth_docker_notation::network;
+use berth_docker_notation::service::swarm::InitRequest;
 use berth_model::HostId;
 use berth_model::service::ServiceCommand;
 
@@ -12,8 +12,9 @@ use berth_model::service::ServiceCommand;
 pub async fn init(
     context: &Context,
     view: &View,
-    InitRequest { document, is_forced }: InitRequest,
+    request: impl Into<InitRequest>,
 ) -> Result<HostId, OperationError> {
+    let InitRequest { document, is_forced } = request.into();
     check_supported(view)?;
     let node = lookup::own_node(view).map(|host| host.id).ok_or_else(|| {
         OperationError::unavailable("the endpoint has no host yet; add one with `berth join`")

@@ -5,9 +5,9 @@
 use crate::containers::create::{self, Creation, PlannedContainer};
 use crate::containers::run;
 use crate::outcome;
-use crate::translate::service::placeholders::TaskNames;
-use crate::translate::service::sample::{TaskDefinition, decode};
+use crate::task_template::TaskTemplate;
 use crate::{Context, OperationError, Target, View};
+use berth_docker_notation::service::placeholders::TaskNames;
 use berth_model::command::CommandBody;
 use berth_model::endpoint_policy::CLUSTER_LABEL;
 use berth_model::service::{
@@ -39,7 +39,9 @@ pub async fn plan(
     template: &Template,
     names: TaskNames<'_>,
 ) -> Result<(PlannedContainer, bool), OperationError> {
-    let TaskDefinition { definition, warnings, document, is_specific } = decode(template, names)?;
+    let decoded = TaskTemplate::decode(template)?;
+    let (definition, is_specific) = decoded.task(names)?;
+    let (document, warnings) = (decoded.document(names)?, decoded.warnings);
     let request = Creation { definition, document, warnings, ..Creation::default() };
     let mut planned = create::resolve(context, view, request).await?;
     let (id, spec) = (planned.new.id, &mut planned.new.spec);

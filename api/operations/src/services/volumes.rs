@@ -1,12 +1,12 @@
 //! The limits that disk volumes put on a service. Such a volume is attached to one container VM at a
 //! time, unless it is shared or no task writes it.
 
-use crate::translate::service::Draft;
-use crate::translate::service::sample::{decode, sample_task};
-use crate::translate::volume::mounts::{self, VolumeMountRequest};
-use crate::translate::volume::{VolumeSettings, bind};
+use crate::task_template::{TaskTemplate, sample_task};
 use crate::volumes::create::any_default_store;
 use crate::{OperationError, View};
+use berth_docker_notation::service::Draft;
+use berth_docker_notation::volume::mounts::VolumeMountRequest;
+use berth_docker_notation::volume::{VolumeSettings, bind};
 use berth_model::ServiceId;
 use berth_model::service::UpdateOrder;
 use berth_model::shared_volume::has_shared_option;
@@ -18,12 +18,13 @@ use std::collections::BTreeMap;
 pub(super) fn limit_writers(
     view: &View,
     id: ServiceId,
+    template: &TaskTemplate,
     draft: &mut Draft,
 ) -> Result<(), OperationError> {
     let spec = &mut draft.spec;
     let volumes_of = |slot: u32, number: u8| -> Result<_, OperationError> {
         let names = sample_task(id, &spec.name, slot, number);
-        Ok(mounts::resolve(decode(&spec.template, names)?.definition.storage)?.volumes)
+        Ok(template.mounts(names)?.volumes)
     };
     let (own, successor, neighbour) = (volumes_of(1, 0)?, volumes_of(1, 1)?, volumes_of(2, 2)?);
     for (path, mount) in &own {

@@ -5,9 +5,9 @@
 //! existing volume.
 
 use super::place;
-use crate::translate::cluster;
-use crate::translate::volume::{ANONYMOUS, CAPACITY_LABEL, VolumeSettings, bind};
+use crate::cluster;
 use crate::{Context, OperationError, View};
+use berth_docker_notation::volume::{ANONYMOUS, CAPACITY_LABEL, VolumeSettings, bind};
 use berth_model::command::{CommandBody, NewVolume};
 use berth_model::shared_volume::has_shared_option;
 use berth_model::volume::{DEFAULT_STORE, SIZE_MIN, StorePlace};

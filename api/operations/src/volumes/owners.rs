@@ -2,8 +2,8 @@
 //!
 //! Apply checks the containers again, so that no record of one names a volume that is gone.
 
-use crate::translate::service::sample::mounts_of;
-use crate::translate::volume::bind;
+use crate::task_template::{TaskTemplate, sample_task};
+use berth_docker_notation::volume::bind;
 use berth_model::service::{Service, ServiceSpec};
 use berth_model::volume::Mount;
 use berth_model::{ContainerId, ContainerVm, EndpointId, Rejection, VmState, Volume};
@@ -39,7 +39,8 @@ impl<'a> VolumeOwners<'a> {
         let (mut named, mut has_unreadable) = (Vec::new(), false);
         for service in fleet.services_of(endpoint) {
             for spec in service.specs() {
-                let mounts = mounts_of(service.id, spec, ANY_SLOT);
+                let names = sample_task(service.id, &spec.name, ANY_SLOT, 0);
+                let mounts = TaskTemplate::decode(&spec.template).and_then(|it| it.mounts(names));
                 has_unreadable |= mounts.is_err();
                 let mounts = mounts.into_iter().flat_map(|it| it.volumes.into_values());
                 named.extend(mounts.filter_map(|it| Some((service, &**spec, it.volume.name?))));

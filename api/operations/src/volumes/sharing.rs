@@ -1,8 +1,8 @@
 //! Shared volumes in the Docker API: automatic sharing within a Compose project, the warning for a
 //! second writer, and file access to stopped containers.
 
-use crate::translate::POD_ADVICE;
 use crate::{Context, OperationError, View};
+use berth_docker_notation::POD_ADVICE;
 use berth_model::command::CommandBody;
 use berth_model::container::NetworkMode;
 use berth_model::container::guest_operation::GuestOperation;
@@ -132,7 +132,7 @@ pub fn check_offline_access(
         | GuestOperation::Connect { .. }
         | GuestOperation::PackChanges => return Ok(()),
     };
-    let path = crate::translate::volume::mounts::clean(path);
+    let path = berth_docker_notation::volume::mounts::clean(path);
     for mount in vm.spec.mounts() {
         if let Mount::Volume(mount) = mount
             && mount.link.is_some()

@@ -1,6 +1,7 @@
 //! Tests that inspect returns the fields of the create request unchanged, and that create and
 //! connect accept the output of inspect.
 
+mod moves;
 mod samples;
 mod services;
 

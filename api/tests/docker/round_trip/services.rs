@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 const SECOND: u64 = 1_000_000_000;
 
-fn samples() -> Groups {
+pub fn samples() -> Groups {
     let process = json!({
         "Labels": [{"a": ""}], "Command": [["env"]], "Hostname": ["web-{{.Task.Slot}}"],
         "Env": [["Z=1", "A=2"]], "Dir": ["/srv"], "User": ["7:7"], "Groups": [["9", "8"]],
@@ -116,7 +116,7 @@ fn prepend(list: &mut Value, item: Value) {
     *list = [item].into_iter().chain(list.as_array().into_iter().flatten().cloned()).collect();
 }
 
-async fn create_files(cell: &Cell) {
+pub async fn create_files(cell: &Cell) {
     cell.send("/swarm/init", json!({})).await.expect(200);
     for kind in ["secrets", "configs"] {
         let mut spec = json!({"Name": "file", "Labels": {"a": ""}, "Data": "eA=="});

@@ -15,7 +15,7 @@ use actix_web::http::StatusCode;
 use berth_api_operations::access::RequiredAccess;
 use berth_api_operations::containers::change;
 use berth_api_operations::networks::connect;
-use berth_api_operations::translate::container::{confinement, read_request, signal, update};
+use berth_docker_notation::container::{confinement, read_request, signal, update};
 use berth_model::Access;
 use berth_model::command::{CommandBody, ContainerUpdate};
 use berth_model::view::{

@@ -7,7 +7,7 @@ use crate::request::reading;
 use crate::{lookup, show};
 use actix_web::HttpResponse;
 use berth_api_operations::access::RequiredAccess;
-use berth_api_operations::translate::cluster_reason::cluster_reason;
+use berth_api_operations::cluster_reason::cluster_reason;
 use berth_model::Access;
 use berth_model::view::{ClusterChoiceView, ClusterFitView};
 use berth_scheduler_core::placement::relocation;

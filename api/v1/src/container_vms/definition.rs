@@ -1,11 +1,11 @@
 //! Converts the settings of a new container VM to its definition. `show::spec` is the way back.
 
 use crate::errors::Problem;
-use berth_api_operations::translate::Invalid;
-use berth_api_operations::translate::container::request::extra_host;
-use berth_api_operations::translate::container::{confinement, restart, signal, tmpfs};
-use berth_api_operations::translate::network::{nic, ports, read_address};
-use berth_api_operations::translate::volume::mounts::parse_volumes_from;
+use berth_docker_notation::Invalid;
+use berth_docker_notation::container::request::extra_host;
+use berth_docker_notation::container::{confinement, restart, signal, tmpfs};
+use berth_docker_notation::network::{nic, ports, read_address};
+use berth_docker_notation::volume::mounts::parse_volumes_from;
 use berth_model::container::definition::{
     ConfinementDefinition, ContainerDefinition, DeviceDefinition, HealthDefinition, HealthTest,
     LogDefinition, MountDefinition, NetworkDefinition, NicOptions, NicSelection, ProcessDefinition,

@@ -39,7 +39,7 @@ use crate::host_selector;
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
 use berth_api_operations::access::RequiredAccess;
-use berth_api_operations::translate::container::signal;
+use berth_docker_notation::container::signal;
 use berth_model::command::CommandBody;
 use berth_model::container::StopOrder;
 use berth_model::view::{ContainerVmView, ListView, StopRequest, TrialView};

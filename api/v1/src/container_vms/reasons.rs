@@ -12,7 +12,7 @@ use crate::request::{reading, with_freshness};
 use crate::{lookup, show};
 use actix_web::HttpResponse;
 use berth_api_operations::access::{Caller, RequiredAccess};
-use berth_api_operations::translate::cluster_reason::cluster_reason;
+use berth_api_operations::cluster_reason::cluster_reason;
 use berth_model::availability::{AffectedVm, RecoveryState};
 use berth_model::mobility::{Migration, MigrationMode, MigrationOutcome};
 use berth_model::view::PlacementReasonsView;

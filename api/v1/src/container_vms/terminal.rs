@@ -20,7 +20,7 @@ use berth_api_operations::access::RequiredAccess;
 use berth_api_operations::containers::exec::{Exec, ExecInput, host_for_exec};
 use berth_api_operations::containers::input::{AtEof, Stdin};
 use berth_api_operations::containers::output::{ClientGone, OutputSink};
-use berth_api_operations::translate::container::exec::ExecCreate;
+use berth_docker_notation::container::exec::ExecCreate;
 use berth_model::Access;
 use berth_model::stream::OutputStream;
 use berth_model::view::{

@@ -374,6 +374,16 @@ fn problems(operation: &Operation) -> BTreeSet<ProblemKind> {
         kinds.extend([ProblemKind::UnknownToken, ProblemKind::Gone]);
     }
     kinds.extend(operation.problems);
+    // A name in the path, the query or the body may match in several endpoints, or be a prefix of
+    // several IDs. Only the cell's own objects have unique names.
+    let unique =
+        ["cluster", "datastore", "endpoint", "host", "incident", "label", "replica", "user"];
+    let is_in_path = operation
+        .parameters()
+        .any(|it| it.place == ParameterLocation::Path && !unique.contains(&it.name));
+    if is_in_path || operation.problems.contains(&ProblemKind::NotFound) {
+        kinds.insert(ProblemKind::Ambiguous);
+    }
     kinds
 }
 

@@ -17,12 +17,12 @@ use super::request::{
     WriteRequest, newest_tagged_revision, read_response, reading, with_location, write_response,
 };
 use super::revision::revision;
-use super::{images, lookup, show};
+use super::{lookup, show};
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
 use berth_api_operations::access::RequiredAccess;
 use berth_api_operations::services;
-use berth_api_operations::translate::service::request::ServiceRequest as DockerSpec;
+use berth_docker_notation::service::request::ServiceRequest as DockerSpec;
 use berth_model::service::Service;
 use berth_model::view::{
     ListView, ScaleRequest, ServiceRequest, ServiceSettings, ServiceView, TaskView,
@@ -230,8 +230,8 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
     let (request, fleet) = (call.body::<ServiceRequest>()?, reading(&call).await?.fleet);
     let owner = lookup::required_owner(&call.caller, &fleet, request.endpoint.as_deref())?;
     let (context, view) = WriteRequest::read(&call).scope(&call, &fleet, owner);
-    let spec = settings::document(&view, &request.name, &request.settings, None)?;
-    let created = services::create(&context, &view, spec, images::credentials(None)).await;
+    let spec = settings::spec(&view, &request.name, &request.settings, None)?;
+    let created = settings::store((&context, &view), None, None, spec).await;
     let (id, warnings) = created.map_err(|error| call.problem(error))?;
     let response = respond(&call, id, StatusCode::CREATED, warnings)?;
     Ok(with_location(response, &format!("/v1/services/{id}")))
@@ -245,10 +245,9 @@ async fn put(call: Call) -> Result<HttpResponse, Problem> {
     if is_repeated(&call, &fleet, service).await? {
         return respond(&call, service.id, StatusCode::OK, Vec::new());
     }
-    let spec = settings::document(&view, service.name(), &request, Some(service))?;
-    let updated =
-        services::update(&context, &view, service, version, spec, images::credentials(None)).await;
-    respond(&call, service.id, StatusCode::OK, updated.map_err(|error| call.problem(error))?)
+    let spec = settings::spec(&view, service.name(), &request, Some(service))?;
+    let updated = settings::store((&context, &view), Some(service), version, spec).await;
+    respond(&call, service.id, StatusCode::OK, updated.map_err(|error| call.problem(error))?.1)
 }
 
 async fn scale(call: Call) -> Result<HttpResponse, Problem> {
@@ -260,11 +259,10 @@ async fn scale(call: Call) -> Result<HttpResponse, Problem> {
     if replicas == service.spec.replicas || is_repeated(&call, &fleet, service).await? {
         return respond(&call, service.id, StatusCode::OK, Vec::new());
     }
-    let mut spec = DockerSpec::stored(&service.spec.document);
+    let mut spec = DockerSpec::decode(&service.spec.document)?;
     spec.mode.replicated.replicas = replicas.into();
-    let (spec, credentials) = (spec.document(), images::credentials(None));
-    let updated = services::update(&context, &view, service, version, spec, credentials).await;
-    respond(&call, service.id, StatusCode::OK, updated.map_err(|error| call.problem(error))?)
+    let updated = settings::store((&context, &view), Some(service), version, spec).await;
+    respond(&call, service.id, StatusCode::OK, updated.map_err(|error| call.problem(error))?.1)
 }
 
 /// Whether an earlier attempt of this request has updated the service. The update's command depends on

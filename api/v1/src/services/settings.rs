@@ -3,15 +3,18 @@
 use super::merge::merge;
 use crate::container_vms::definition::{self, word};
 use crate::errors::Problem;
-use crate::show;
-use berth_api_operations::translate::container::document;
-use berth_api_operations::translate::service::request::{
+use crate::{images, show};
+use berth_api_operations::services;
+use berth_api_operations::services::ServiceDefinition;
+use berth_api_operations::{Context, OperationError, View, secrets};
+use berth_docker_notation::container::document;
+use berth_docker_notation::service::request::{
     Amounts, ConfigReference, ContainerSpec, EndpointSpec, FileTarget, Mode, NetworkAttachment,
     Placement, Port, Preference, Replicated, Resources, RestartPolicy, SecretReference,
     ServiceRequest, Spread, TaskTemplate, UpdateConfig,
 };
-use berth_api_operations::translate::service::{DRAIN_LABEL, MIN_READY_LABEL};
-use berth_api_operations::{View, secrets};
+use berth_docker_notation::service::{DRAIN_LABEL, MIN_READY_LABEL};
+use berth_model::ServiceId;
 use berth_model::secret::{Secret, SecretKind};
 use berth_model::service::Service;
 use berth_model::view::{FileReference, MountKind, MountRequest, RolloutPolicy, ServiceSettings};
@@ -19,22 +22,34 @@ use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 
 /// An update keeps the settings of `current` that only the Docker API can express.
-pub fn document(
+pub fn spec(
     view: &View,
     name: &str,
     settings: &ServiceSettings,
     current: Option<&Service>,
-) -> Result<Value, Problem> {
+) -> Result<ServiceRequest, Problem> {
     let shown = current.map(|it| show::service_spec(&view.fleet, view.endpoint, &it.spec));
     check_volumes(view, settings, shown.as_ref().map_or(&[], |it| &it.mounts))?;
     let kept = &current.map(|it| secrets::kept_for(&view.fleet, &it.spec)).unwrap_or_default();
-    let wanted = request(view, name, settings, kept)?.document();
-    let Some((current, shown)) = current.zip(shown) else { return Ok(wanted) };
-    let mut stored = ServiceRequest::stored(&current.spec.document);
+    let wanted = request(view, name, settings, kept)?;
+    let Some((current, shown)) = current.zip(shown) else { return Ok(wanted.completed()) };
+    let mut stored = ServiceRequest::decode(&current.spec.document)?;
     if settings.networks != shown.networks {
         stored.networks.clear();
     }
-    Ok(merge(&stored.document(), &request(view, name, &shown, kept)?.document(), &wanted))
+    let base = request(view, name, &shown, kept)?;
+    Ok(ServiceRequest::read(merge(&stored.document(), &base.document(), &wanted.document()))?)
+}
+
+/// Creates a service, or updates `current` unless `version` is stale.
+pub async fn store(
+    (context, view): (&Context, &View),
+    current: Option<&Service>,
+    version: Option<u64>,
+    spec: ServiceRequest,
+) -> Result<(ServiceId, Vec<String>), OperationError> {
+    let definition = ServiceDefinition::new(context, view, current, spec)?;
+    services::store(context, view, definition, version, images::credentials(None)).await
 }
 
 fn request(

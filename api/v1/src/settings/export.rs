@@ -88,14 +88,20 @@ pub struct Object {
     settings: Value,
 }
 
+impl Object {
+    pub fn show_sets(&mut self, sets: BTreeSet<String>) {
+        if !sets.is_empty() {
+            self.settings["sets"] = json!(sets);
+        }
+    }
+}
+
 /// Adds the sets of each object to its settings, so that a plan shows their changes.
 pub fn with_sets(fleet: &Fleet) -> Result<Objects, Problem> {
     let mut all = objects(fleet)?;
-    for Object { record, settings } in all.values_mut() {
-        let sets = record.as_ref().map(|it| fleet.extension(it).applied_sets());
-        if let Some(sets) = sets.filter(|it| !it.is_empty()) {
-            settings["sets"] = json!(sets);
-        }
+    for object in all.values_mut() {
+        let sets = object.record.as_ref().map(|it| fleet.extension(it).applied_sets());
+        object.show_sets(sets.unwrap_or_default());
     }
     Ok(all)
 }

@@ -141,7 +141,8 @@ async fn post(call: Call) -> Result<HttpResponse, Problem> {
         planned.map(|(plan, report)| (plan, report, settings.services, scope))
     })
     .await??;
-    let changed = services::plan(&call, Arc::new(plan.fleet.clone()), listed, &mut report).await?;
+    let changed =
+        services::plan(&call, Arc::new(plan.fleet.clone()), listed, &scope, &mut report).await?;
     let view = report.view(&plan.fleet, dry_run);
     if !dry_run {
         plan.submit(&call.api, None).await?;

@@ -4,7 +4,7 @@ use super::bodies::{ClusterBody, EndpointBody, HostBody};
 use super::plan::{Plan, within};
 use crate::errors::{Problem, gone};
 use crate::{availability, container_networks, endpoint_commands, lookup, policies, show};
-use berth_api_operations::translate::network::default_network;
+use berth_docker_notation::network::default_network;
 use berth_model::availability::AvailabilityPolicy;
 use berth_model::command::{CommandBody, NewNetwork, NewRule};
 use berth_model::network::DEFAULT_NETWORK;

@@ -10,14 +10,14 @@ use crate::api::newest;
 use crate::call::Call;
 use crate::errors::{Problem, ProblemKind};
 use crate::request::WriteRequest;
-use crate::services::settings::document;
-use crate::{images, show};
-use berth_api_operations::services;
+use crate::services::settings;
+use crate::show;
+use berth_api_operations::services::{self, ServiceDefinition};
+use berth_docker_notation::service::request::ServiceRequest;
 use berth_model::service::{ServiceCommand, ServiceSpec};
 use berth_model::view::ServiceSettings;
 use berth_model::{CommandBody, EndpointId, Record};
 use berth_scheduler::Fleet;
-use serde_json::Value;
 use std::sync::Arc;
 
 /// A listed service that is missing, or has other settings.
@@ -26,8 +26,7 @@ pub struct ServiceChange {
     at: String,
     owner: EndpointId,
     name: String,
-    /// The service's spec in Docker's notation.
-    spec: Value,
+    spec: ServiceRequest,
     /// The version into which the settings were merged.
     version: Option<u64>,
 }
@@ -37,12 +36,13 @@ pub async fn plan(
     call: &Call,
     mut fleet: Arc<Fleet>,
     listed: Vec<Owned<ServiceSettings>>,
+    scope: &Scope,
     report: &mut Report,
 ) -> Result<Vec<ServiceChange>, Problem> {
     let mut changes = Vec::new();
     for (position, service) in listed.into_iter().enumerate() {
         let at = format!("{}[{position}]", Kind::Service.list());
-        let change = plan_one(call, &mut fleet, &at, service, report).await;
+        let change = plan_one(call, &mut fleet, &at, service, scope, report).await;
         changes.extend(change.map_err(|problem| within(&at, problem))?);
     }
     Ok(changes)
@@ -53,6 +53,7 @@ async fn plan_one(
     fleet: &mut Arc<Fleet>,
     at: &str,
     Owned { name, endpoint, body }: Owned<ServiceSettings>,
+    scope: &Scope,
     report: &mut Report,
 ) -> Result<Option<ServiceChange>, Problem> {
     let owner = owner(fleet, &endpoint)?;
@@ -64,13 +65,17 @@ async fn plan_one(
         return Ok(None);
     }
     let (context, view) = WriteRequest::read(call).scope(call, fleet, owner);
-    let spec = document(&view, &name, &body, current)?;
-    let planned = services::dry_run(&context, &view, current, spec.clone()).await;
+    let spec = settings::spec(&view, &name, &body, current)?;
+    let definition = ServiceDefinition::new(&context, &view, current, spec.clone())
+        .map_err(|error| Problem::of(fleet, error))?;
+    let planned = services::preview(&context, &view, definition).await;
     let planned = planned.map_err(|error| Problem::of(fleet, error))?;
     let object =
         |spec: &ServiceSpec| (key.clone(), export::service(fleet, owner, planned.id, spec));
     let before: Objects = current.map(|it| object(&it.spec)).into_iter().collect();
-    let after = Objects::from([object(&planned.spec)]);
+    let (_, mut wanted) = object(&planned.spec);
+    wanted.show_sets(scope.set.iter().filter(|_| current.is_none()).cloned().collect());
+    let after = Objects::from([(key.clone(), wanted)]);
     let Some(mut change) = export::changes(&before, &after).remove(&key) else { return Ok(None) };
     let new = &planned.spec.template;
     if let Some(old) = current.map(|it| &it.spec.template).filter(|old| old.id != new.id) {
@@ -131,14 +136,13 @@ pub async fn submit(
 async fn submit_one(call: &Call, change: ServiceChange, scope: &Scope) -> Result<(), Problem> {
     let ServiceChange { owner, name, spec, version, .. } = change;
     let (write, fleet) = (WriteRequest::read(call), newest(&call.api));
-    let ((context, view), credentials) =
-        (write.scope(call, &fleet, owner), images::credentials(None));
-    if let Some(service) = fleet.service_named(owner, &name) {
-        let updated = services::update(&context, &view, service, version, spec, credentials).await;
-        return updated.map(drop).map_err(|error| call.problem(error));
+    let ((context, view), current) =
+        (write.scope(call, &fleet, owner), fleet.service_named(owner, &name));
+    let stored = settings::store((&context, &view), current, version, spec).await;
+    let (id, _) = stored.map_err(|error| call.problem(error))?;
+    if current.is_some() {
+        return Ok(());
     }
-    let created = services::create(&context, &view, spec, credentials).await;
-    let (id, _) = created.map_err(|error| call.problem(error))?;
     let mark = scope.mark(Record::Service(id), Default::default(), true);
     write.submit(&call.api, EndpointId::SYSTEM, "mark service", mark).await.map(drop)
 }

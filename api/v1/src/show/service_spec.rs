@@ -3,9 +3,11 @@
 //! Default values are omitted, so that equal settings have one form, whichever API made them.
 
 use super::spec::protocol;
-use berth_api_operations::translate::network::default_network;
-use berth_api_operations::translate::service::request::{ContainerSpec, ServiceRequest};
-use berth_api_operations::translate::service::{DRAIN_LABEL, MIN_READY_LABEL};
+use berth_docker_notation::network::default_network;
+use berth_docker_notation::service::request::{ContainerSpec, ServiceRequest};
+use berth_docker_notation::service::{DRAIN_LABEL, MIN_READY_LABEL};
+use berth_docker_notation::volume::mounts::Mount;
+use berth_model::container::definition::{HealthDefinition, HealthTest};
 use berth_model::network::Protocol;
 use berth_model::secret::{Secret, SecretKind, SecretMount};
 use berth_model::service::{
@@ -18,7 +20,7 @@ use berth_model::view::{
 };
 use berth_model::{EndpointId, NetworkId};
 use berth_scheduler::Fleet;
-use serde_json::{Value, json};
+use std::time::Duration;
 
 pub fn service_spec(fleet: &Fleet, owner: EndpointId, spec: &ServiceSpec) -> ServiceSettings {
     let task = ServiceRequest::stored(&spec.document).task_template;
@@ -30,7 +32,6 @@ pub fn service_spec(fleet: &Fleet, owner: EndpointId, spec: &ServiceSpec) -> Ser
     settings.min_ready = spec.min_ready;
     settings.drain_ms = unless(spec.drain_ms, ServiceSpec::DRAIN_MS);
     let limits = task.resources.and_then(|it| it.limits).unwrap_or_default();
-    let positive = |amount: Option<i64>| unless(u64::try_from(amount?).ok()?, 0);
     settings.cpu_millis = positive(limits.nano_cpus).map(|nano| nano.div_ceil(1_000_000));
     settings.memory_bytes = positive(limits.memory_bytes);
     for stored in task.networks {
@@ -69,8 +70,9 @@ pub fn service_spec(fleet: &Fleet, owner: EndpointId, spec: &ServiceSpec) -> Ser
 
 fn container(stored: ContainerSpec) -> ServiceSettings {
     let mut settings = ServiceSettings::default();
-    settings.health_check = health_check(&json!(stored.healthcheck));
-    settings.mounts = stored.mounts.into_iter().map(|it| mount(&Value::Object(it))).collect();
+    settings.health_check = stored.healthcheck.and_then(|it| health_check(it.decode().ok()?));
+    let mounts = stored.mounts.into_iter().map(|it| serde_json::from_value(it.into()));
+    settings.mounts = mounts.map(|it| mount(it.unwrap_or_default())).collect();
     (settings.entrypoint, settings.command) = (stored.command, stored.args);
     (settings.environment, settings.task_labels) = (stored.env, stored.labels);
     settings.user = unless(stored.user, String::new());
@@ -85,40 +87,40 @@ fn network_name(fleet: &Fleet, owner: EndpointId, target: &str) -> Option<String
     fleet.network(id).map(|it| it.name.clone()).or((id == bridge.id).then_some(bridge.name))
 }
 
-fn mount(stored: &Value) -> MountRequest {
-    let text = |value: &Value| value.as_str().map(str::to_owned);
-    let (volume, tmpfs) = (&stored["VolumeOptions"], &stored["TmpfsOptions"]);
+fn mount(stored: Mount) -> MountRequest {
+    let volume = stored.volume_options.unwrap_or_default();
+    let tmpfs = stored.tmpfs_options.unwrap_or_default();
     let mut mount = MountRequest::default();
-    mount.kind = match stored["Type"].as_str() {
+    mount.kind = match stored.kind.as_deref() {
         Some("volume") => None,
         Some("tmpfs") => Some(MountKind::Tmpfs),
         Some(_) | None => Some(MountKind::Files),
     };
-    mount.path = text(&stored["Target"]).unwrap_or_default();
-    (mount.source, mount.subpath) = (text(&stored["Source"]), text(&volume["Subpath"]));
-    mount.read_only = stored["ReadOnly"].as_bool() == Some(true);
-    mount.no_copy = volume["NoCopy"].as_bool() == Some(true);
-    mount.size_bytes = number(&tmpfs["SizeBytes"]);
-    let options = tmpfs["Options"].as_array().into_iter().flatten();
-    mount.options = options.map(|option| words(option).join("=")).collect();
-    mount.options.extend(number(&tmpfs["Mode"]).map(|mode| format!("mode={mode:o}")));
+    (mount.path, mount.source, mount.subpath) = (stored.target, stored.source, volume.subpath);
+    mount.read_only = stored.read_only == Some(true);
+    mount.no_copy = volume.no_copy == Some(true);
+    mount.size_bytes = positive(tmpfs.size_bytes);
+    mount.options = tmpfs.options.iter().flatten().map(|option| option.join("=")).collect();
+    mount.options.extend(tmpfs.mode.filter(|it| *it != 0).map(|mode| format!("mode={mode:o}")));
     mount
 }
 
-fn health_check(stored: &Value) -> Option<HealthCheckRequest> {
-    let (mut check, test) = (HealthCheckRequest::default(), words(&stored["Test"]));
-    match test.split_first().map(|(kind, command)| (kind.as_str(), command)) {
-        Some(("NONE", _)) => check.disabled = true,
-        Some(("CMD-SHELL", command)) => {
+fn health_check(stored: HealthDefinition) -> Option<HealthCheckRequest> {
+    let HealthDefinition { test, interval, timeout, start_period, start_interval, retries } =
+        stored;
+    let mut check = HealthCheckRequest::default();
+    match test {
+        HealthTest::Disabled => check.disabled = true,
+        HealthTest::Shell(command) => {
             check.command = vec!["/bin/sh".to_owned(), "-c".to_owned(), command.join(" ")];
         }
-        Some((_, command)) => check.command = command.to_vec(),
-        None => {}
+        HealthTest::Command(command) => check.command = command,
+        HealthTest::Inherited => {}
     }
-    let ms = |field: &str| number(&stored[field]).map(|ns| ns.div_ceil(1_000_000));
-    (check.interval_ms, check.timeout_ms) = (ms("Interval"), ms("Timeout"));
-    (check.start_period_ms, check.start_interval_ms) = (ms("StartPeriod"), ms("StartInterval"));
-    check.retries = number(&stored["Retries"]).and_then(|count| u32::try_from(count).ok());
+    let ms = |time: Duration| unless(u64::try_from(time.as_nanos().div_ceil(1_000_000)).ok()?, 0);
+    (check.interval_ms, check.timeout_ms) = (ms(interval), ms(timeout));
+    (check.start_period_ms, check.start_interval_ms) = (ms(start_period), ms(start_interval));
+    check.retries = unless(retries, 0);
     unless(check, HealthCheckRequest::default())
 }
 
@@ -164,11 +166,6 @@ fn unless<T: PartialEq>(value: T, default: T) -> Option<T> {
 }
 
 /// In Docker's notation, zero selects the default.
-fn number(value: &Value) -> Option<u64> {
-    unless(value.as_u64()?, 0)
-}
-
-fn words(list: &Value) -> Vec<String> {
-    let items = list.as_array().into_iter().flatten();
-    items.filter_map(Value::as_str).map(str::to_owned).collect()
+fn positive(amount: Option<i64>) -> Option<u64> {
+    unless(u64::try_from(amount?).ok()?, 0)
 }

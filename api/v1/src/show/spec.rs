@@ -4,10 +4,10 @@
 //! come from its stored request, whichever API made it.
 
 use super::reservation::demand;
-use berth_api_operations::translate::container::request::{CreateRequest, HostConfig};
-use berth_api_operations::translate::container::{read_request, signal, tmpfs};
-use berth_api_operations::translate::network::host_gateway;
-use berth_api_operations::translate::network::nic::show_mac;
+use berth_docker_notation::container::request::{CreateRequest, HostConfig};
+use berth_docker_notation::container::{read_request, signal, tmpfs};
+use berth_docker_notation::network::host_gateway;
+use berth_docker_notation::network::nic::show_mac;
 use berth_model::container::NetworkMode;
 use berth_model::container::RESERVATION_LABEL;
 

@@ -3,7 +3,7 @@
 use super::names::{datastore_name, meta};
 use super::rule::terms;
 use crate::nfs;
-use berth_api_operations::translate::time;
+use berth_docker_notation::time;
 use berth_model::view::{
     JobStateView, VolumeJobView, VolumeScheduleView, VolumeSnapshotView, VolumeStoreView,
     VolumeView,

@@ -3,9 +3,9 @@
 use super::routing::Stores;
 use super::{check_level, disks, store};
 use crate::image_prefetch::ImagePrefetcher;
-use crate::translate::volume::bind::BoundDirectory;
-use crate::translate::volume::mounts::{BindRequest, VolumeMountRequest, clean};
 use crate::{Context, OperationError, View};
+use berth_docker_notation::volume::bind::BoundDirectory;
+use berth_docker_notation::volume::mounts::{BindRequest, VolumeMountRequest, clean};
 use berth_model::files::{BindSource, FileCopy, StoreRequest, TIME_ZONE_FILES, TREE};
 use berth_model::volume::Mount;
 use berth_model::{ContainerSpec, VolumeId, VolumeMount};

@@ -8,9 +8,9 @@ use super::binds;
 use super::routing::{Store, Stores};
 use super::store;
 use crate::image_prefetch::ImagePrefetcher;
-use crate::translate::volume::VolumeRequest;
 use crate::volumes::create;
 use crate::{Context, OperationError, View};
+use berth_docker_notation::volume::VolumeRequest;
 use berth_model::endpoint_policy::CLUSTER_LABEL;
 use berth_model::file_disk::{DIRECTORY_OPTION, FILE_DISKS_LABEL, NAME_PREFIX};
 use berth_model::files::{

@@ -11,9 +11,9 @@ pub mod store;
 mod watchers;
 
 use super::download::Chunks;
-use crate::translate::volume::VolumeRequest;
 use crate::volumes::create;
 use crate::{Context, OperationError, View};
+use berth_docker_notation::volume::VolumeRequest;
 use berth_model::files::{CP_WHILE_STOPPED_LABEL, FILES_VOLUME, PushReport, StoreRequest};
 use berth_model::shared_volume::SHARED_OPTION;
 use berth_model::{CommandBody, FeatureLevel, HostState, Rejection, VolumeId};

@@ -3,10 +3,10 @@
 use super::routing::{Store, Stores};
 use super::{binds, existing, store, stores, volume};
 use crate::image_prefetch::ImagePrefetcher;
-use crate::translate::service::sample;
-use crate::translate::volume::bind;
+use crate::task_template::{TaskTemplate, sample_task};
 use crate::volumes::owners::VolumeOwners;
 use crate::{Context, OperationError, View};
+use berth_docker_notation::volume::bind;
 use berth_model::files::{StoreRequest, is_within, overlap};
 use berth_model::service::Service;
 use berth_model::{CommandBody, Epoch, Volume, VolumeState};
@@ -45,13 +45,17 @@ pub async fn remove(
 
 /// Returns the paths that a service mounts, or would after a rollback.
 fn sources_of(view: &View, service: &Service) -> Result<BTreeSet<String>, OperationError> {
-    let slots =
-        service.specs().flat_map(|spec| (1..=spec.replicas.max(1)).map(move |slot| (spec, slot)));
-    let slots =
-        slots.filter(|(spec, slot)| *slot == 1 || spec.template.request.contains(".Task.Slot"));
+    let mut of_slots = Vec::new();
+    for spec in service.specs() {
+        let template = TaskTemplate::decode(&spec.template)?;
+        let names = |slot| sample_task(service.id, &spec.name, slot, 0);
+        let (_, is_specific) = template.task(names(1))?;
+        for slot in 1..=if is_specific { spec.replicas.max(1) } else { 1 } {
+            of_slots.push(template.mounts(names(slot))?);
+        }
+    }
     let mut sources = BTreeSet::new();
-    for (spec, slot) in slots {
-        let mounts = sample::mounts_of(service.id, spec, slot)?;
+    for mounts in of_slots {
         let aliases = mounts.volumes.into_values().filter_map(|mount| {
             let known =
                 mount.volume.name.and_then(|name| view.fleet.volume_named(view.endpoint, &name));

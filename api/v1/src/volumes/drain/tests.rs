@@ -1,7 +1,7 @@
 //! Tests that a datastore drain chooses valid destinations and reports every object that stays.
 
 use super::*;
-use berth_api_operations::translate::container::spec::{self, ContainerOptions, PlacementScope};
+use berth_docker_notation::container::spec::{self, ContainerOptions, PlacementScope};
 use berth_model::change::Change;
 use berth_model::cluster::host::{Accelerator, DatastoreFacts};
 use berth_model::command::{

@@ -72,6 +72,12 @@ impl Fleet {
             self.check_store(store)?;
         }
         self.put_volume_store((endpoint, label), store);
+        // A store has no version of its own, so conditions use its endpoint's.
+        if let Some(mut owner) = self.endpoint(endpoint).filter(|_| self.has_safeguards()).cloned()
+        {
+            owner.meta.modified = at.index;
+            self.put_endpoint(owner);
+        }
         self.emit_change(at, endpoint, Subject::Endpoint(endpoint), ChangedPart::VolumeStores);
         Ok(Change::EndpointConfigured { endpoint })
     }

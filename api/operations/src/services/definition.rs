@@ -1,0 +1,68 @@
+//! A service as its client defines it. Each API converts its request to this form.
+
+use super::check_supported;
+use crate::task_template::TaskTemplate;
+use crate::{Context, OperationError, View, networks};
+use berth_docker_notation::name;
+use berth_docker_notation::service::request::ServiceRequest;
+use berth_docker_notation::service::{Draft, EndpointObjects};
+use berth_model::rejection::NameKind;
+use berth_model::service::Service;
+use berth_model::{Rejection, ServiceId};
+
+/// The networks, secrets and hosts are resolved. The image and the volumes are not.
+pub struct ServiceDefinition<'a> {
+    pub(super) id: ServiceId,
+    /// The service whose spec is replaced.
+    pub(super) current: Option<&'a Service>,
+    pub(super) draft: Draft,
+    pub(super) template: TaskTemplate,
+}
+
+impl<'a> ServiceDefinition<'a> {
+    /// Defines a new service, or an update of `current`. A missing name is generated.
+    pub fn new(
+        context: &Context,
+        view: &View,
+        current: Option<&'a Service>,
+        mut request: ServiceRequest,
+    ) -> Result<Self, OperationError> {
+        check_supported(view)?;
+        let id =
+            current.map_or_else(|| ServiceId::from_bytes(context.new_id("service id")), |it| it.id);
+        if request.name.is_empty() {
+            // The name derives from the ID, so that a retry generates it again.
+            let random =
+                u64::from_be_bytes(std::array::from_fn(|position| id.as_bytes()[position]));
+            request.name =
+                current.map_or_else(|| name::generate(random, 1), |it| it.name().to_owned());
+        }
+        if view
+            .fleet
+            .service_named(view.endpoint, &request.name)
+            .is_some_and(|other| other.id != id)
+        {
+            let (kind, name) = (NameKind::Service, request.name);
+            return Err(Rejection::NameTaken { kind, name, holder: None }.into());
+        }
+        let kept =
+            current.map(|it| crate::secrets::kept_for(&view.fleet, &it.spec)).unwrap_or_default();
+        let objects = EndpointObjects {
+            networks: view.networks(),
+            secrets: view
+                .fleet
+                .secrets_of(view.endpoint)
+                .filter(|it| !it.is_removed())
+                .chain(&kept)
+                .collect(),
+            hosts: view.fleet.hosts_allowed(view.endpoint).collect(),
+        };
+        let draft = Draft::new(request, &objects);
+        let draft = draft.map_err(|invalid| OperationError::from(invalid).into_dependency())?;
+        if !draft.spec.ports.is_empty() {
+            networks::check_supported(view)?;
+        }
+        let template = TaskTemplate::decode(&draft.spec.template)?;
+        Ok(Self { id, current, draft, template })
+    }
+}
