@@ -65,6 +65,9 @@ impl Fleet {
         let Some(drain) = cluster.drain.clone() else { return Ok(Change::Nothing) };
         let hosts: Vec<HostId> = self.levels.hosts_of(id).collect();
         for host in hosts {
+            if self.drain_of(host).is_none() {
+                self.end_hold(at, berth_model::Record::Host(host));
+            }
             if self.hand_over_to_rolling(at, id, host, drain.keep_maintenance.contains(&host)) {
                 continue;
             }

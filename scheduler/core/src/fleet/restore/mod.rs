@@ -86,6 +86,18 @@ impl Fleet {
         self.unconfirm_runs(at);
     }
 
+    /// Holds a cluster's drain through its hosts, if the backup had none of them in a drain.
+    fn hold_cluster_drains(&mut self, at: ApplyContext) {
+        let hosts = |cluster: &Cluster| {
+            Vec::from_iter(self.hosts_of(cluster.id).map(|it| Record::Host(it.id)))
+        };
+        let drained = self.clusters().filter(|it| it.drain.is_some()).map(hosts);
+        let unheld = drained.filter(|all| all.iter().all(|it| self.hold_on(it).is_none()));
+        for host in Vec::from_iter(unheld.flatten()) {
+            self.put_hold(at, host, Hold::Drain);
+        }
+    }
+
     /// Suspends the moves that policies cause, because a VM or disk was placed after the backup.
     pub(super) fn note_newer_placement(&mut self, at: ApplyContext) {
         let balances = |cluster: &Cluster| {

@@ -195,6 +195,7 @@ impl Fleet {
             return;
         }
         self.forget_known_files(at);
+        self.hold_cluster_drains(at);
         let unexplained = self.volumes().filter(|it| self.is_unclaimed(it.id) || hides_writers(it));
         let endpoints: BTreeSet<EndpointId> = unexplained.map(|it| it.endpoint()).collect();
         for service in self.services.clone().values() {
