@@ -341,7 +341,8 @@ mod tests {
             finished_at: cell.fleet.time(),
         };
         let check = |condition, state| {
-            awaited(condition, &ContainerVm { state, ..vm.clone() }, first).unwrap()
+            awaited(condition, &ContainerVm { state, epoch: Epoch(1), ..vm.clone() }, first)
+                .unwrap()
         };
         assert_eq!(check("", running()), Some(WaitCondition::Run(Epoch(1))));
         assert_eq!(check("not-running", exited(0)), None);
