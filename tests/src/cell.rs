@@ -431,10 +431,15 @@ fn kill(pid: u32) {
     assert!(status.expect("`kill` is on PATH").success(), "kill -9 {pid}");
 }
 
-/// Whether a process is running. A zombie counts as not running.
-fn alive(pid: u32) -> bool {
-    std::fs::read_to_string(format!("/proc/{pid}/stat"))
-        .is_ok_and(|stat| !stat.rsplit(") ").next().unwrap_or_default().starts_with('Z'))
+/// Whether a process has a thread that is not a zombie. Its ports and locks stay taken until the
+/// last thread exits, which a write to a busy disk can delay.
+pub fn alive(pid: u32) -> bool {
+    let mut threads =
+        std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    threads.any(|thread| {
+        std::fs::read_to_string(thread.path().join("stat"))
+            .is_ok_and(|stat| !stat.rsplit(") ").next().unwrap_or_default().starts_with('Z'))
+    })
 }
 
 /// The PID file and PID of each running hypervisor under a host's run directory.

@@ -85,8 +85,8 @@ impl Machine {
         let pid = pid.trim().parse().ok().and_then(Pid::from_raw).expect("a pid");
         let _ended_by_itself = kill_process(pid, Signal::KILL);
         wait::until(TIMEOUT, "the service exits", || {
-            let line = fs::read(format!("/proc/{}/cmdline", pid.as_raw_nonzero()));
-            if line.unwrap_or_default().is_empty() { Ok(()) } else { Err(unit.to_owned()) }
+            let is_alive = berth_tests::cell::alive(pid.as_raw_nonzero().get().unsigned_abs());
+            if is_alive { Err(unit.to_owned()) } else { Ok(()) }
         });
         fs::remove_file(file).expect("the PID file exists");
     }
