@@ -6,7 +6,7 @@
 
 use crate::container::NetworkMode;
 use crate::container::health::Health;
-use crate::ids::{ContainerId, EndpointId, Epoch, ExecId, NetworkId};
+use crate::ids::{ContainerId, EndpointId, Epoch, ExecId, NetworkId, SecretId, ServiceId};
 use crate::units::{Bytes, Timestamp};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -59,6 +59,15 @@ pub enum DockerEventSubject {
         container: Option<ContainerId>,
         /// Whether the network is an external network.
         outer: bool,
+    },
+    Service {
+        id: ServiceId,
+        attributes: BTreeMap<String, String>,
+    },
+    Secret {
+        id: SecretId,
+        name: String,
+        is_config: bool,
     },
 }
 
@@ -151,9 +160,10 @@ impl DockerEventBody {
                 (name.len() + image.len(), Some(labels))
             }
             DockerEventSubject::Image { id, name, labels } => (id.len() + name.len(), Some(labels)),
-            DockerEventSubject::Volume { name } | DockerEventSubject::Network { name, .. } => {
-                (name.len(), None)
-            }
+            DockerEventSubject::Service { attributes, .. } => (0, Some(attributes)),
+            DockerEventSubject::Secret { name, .. }
+            | DockerEventSubject::Volume { name }
+            | DockerEventSubject::Network { name, .. } => (name.len(), None),
         };
         let action_bytes = match &self.deed {
             DockerAction::Renamed { before: text }

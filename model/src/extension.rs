@@ -16,10 +16,11 @@ use crate::recovery::Hold;
 use crate::replaced_disk::DeltaHistory;
 use crate::rolling::RollingMaintenance;
 use crate::self_check::{ClockJump, SchedulerReport};
-use crate::service::Task;
+use crate::service::{Frontend, Task};
 use crate::units::{Bytes, MilliCpus, Timestamp};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 /// The key of a record that can have an [`Extension`]. The order of the variants is the stored
@@ -131,6 +132,16 @@ settings! {
     ClockJump(ClockJump): SAFEGUARDS for [Record::Cell];
     /// The named sets of `berth apply` that list the object.
     AppliedSets(Arc<BTreeSet<String>>): SAFEGUARDS for [_];
+    /// The gaps in a service's [slots](crate::service::Slots), in ascending order.
+    SkippedSlots(Arc<Vec<u32>>): SAFEGUARDS for [Record::Service(_)];
+    /// The names and ports of earlier templates that still have tasks, by template.
+    OldFrontends(Arc<BTreeMap<u64, Frontend>>): SAFEGUARDS for [Record::Service(_)];
+    /// The times at which the last predecessors of a task ended, oldest first.
+    SlotRestarts(Arc<Vec<Timestamp>>): SAFEGUARDS for [Record::ContainerVm(_)];
+    /// A failed task that is kept for its log does not count against the quota.
+    OutsideQuota: SAFEGUARDS for [Record::ContainerVm(_)];
+    /// The next address is allocated after this one.
+    LastAddress(Ipv4Addr): SAFEGUARDS for [Record::Network(_)];
 }
 
 impl Setting {
@@ -255,6 +266,26 @@ impl Extension {
 
     pub fn admitted_slots(&self) -> Option<&BTreeMap<u32, Admitted>> {
         value!(self, AdmittedSlots).map(AsRef::as_ref)
+    }
+
+    pub fn skipped_slots(&self) -> &[u32] {
+        value!(self, SkippedSlots).map_or(&[], |it| it.as_slice())
+    }
+
+    pub fn old_frontends(&self) -> Option<&BTreeMap<u64, Frontend>> {
+        value!(self, OldFrontends).map(AsRef::as_ref)
+    }
+
+    pub fn slot_restarts(&self) -> Option<&[Timestamp]> {
+        value!(self, SlotRestarts).map(|it| it.as_slice())
+    }
+
+    pub fn outside_quota(&self) -> bool {
+        self.get(SettingKind::OutsideQuota).is_some()
+    }
+
+    pub fn last_address(&self) -> Option<Ipv4Addr> {
+        value!(self, LastAddress).copied()
     }
 
     pub fn accepted_risks(&self) -> Option<&BTreeSet<String>> {

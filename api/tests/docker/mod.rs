@@ -10,6 +10,7 @@ mod networks;
 mod removal;
 mod round_trip;
 mod secrets;
+mod service_changes;
 mod services;
 mod streams;
 mod system;

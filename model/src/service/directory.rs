@@ -66,6 +66,29 @@ pub struct ServiceDirectoryUpdate {
     pub backends: Vec<((ServiceId, ContainerId), Option<Backend>)>,
 }
 
+const VERSION_MARK: &[u8; 8] = b"template";
+
+impl ServiceId {
+    /// Returns the ID under which a directory lists the published ports and the backends of an
+    /// earlier template. The service's own entry has these backends too.
+    #[must_use]
+    pub fn of_template(self, template: u64) -> ServiceId {
+        let mut bytes = *self.as_bytes();
+        bytes[16..24].copy_from_slice(VERSION_MARK);
+        bytes[24..].copy_from_slice(&template.to_be_bytes());
+        ServiceId::from_bytes(bytes)
+    }
+
+    /// The range of all results of [`Self::of_template`].
+    pub fn of_templates(self) -> std::ops::RangeInclusive<ServiceId> {
+        self.of_template(0)..=self.of_template(u64::MAX)
+    }
+
+    pub fn is_of_template(self) -> bool {
+        self.as_bytes()[16..24] == *VERSION_MARK
+    }
+}
+
 impl ServiceDirectory {
     pub fn update(&mut self, update: ServiceDirectoryUpdate) {
         if update.whole {

@@ -1,17 +1,18 @@
 //! Services: replicas of one template behind one name, address and port.
 //!
-//! A service has the slots 1 to `replicas`. A [`Task`] is an ordinary container VM that fills a
+//! A service has `replicas` [`Slots`]. A [`Task`] is an ordinary container VM that fills a
 //! slot. The leader's controller compares the tasks with the spec, and submits [`ServiceStep`]s.
 //!
 //! ```text
 //!  new template ─► Updating ──────────────────► Completed
-//!                     │ too many failures
+//!                     │ too many failures, or no progress
 //!                     ├─► Paused ── any update ─► Updating
 //!  rollback ──────────┴─► RollbackStarted ────► RollbackCompleted, or RollbackPaused
 //! ```
 
 mod command;
 mod directory;
+mod slots;
 mod task;
 
 pub use command::{NewTask, NewTasks, ServiceCommand, ServiceStep};
@@ -19,6 +20,7 @@ pub use directory::{
     Backend, BackendNic, Frontend, SERVICES_LABEL, ServiceDirectory, ServiceDirectoryUpdate,
     VirtualAddress,
 };
+pub use slots::Slots;
 pub use task::{Task, TaskPhase};
 
 use crate::ids::{ImageId, NetworkId, ServiceId};
@@ -41,6 +43,8 @@ pub const TASK_NAME_LABEL: &str = "com.docker.swarm.task.name";
 /// Label of a task, with its [`Template::id`] in decimal.
 pub const TEMPLATE_LABEL: &str = "berth.service.template";
 pub const SLOT_LABEL: &str = "berth.service.slot";
+/// Label of a service, with the time after which a rollout without progress fails.
+pub const DEADLINE_LABEL: &str = "berth.progress-deadline";
 
 /// An endpoint's swarm mode, in which the Docker API offers services.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,7 +60,8 @@ pub struct Service {
     pub spec: Arc<ServiceSpec>,
     /// The target of a rollback. An unfinished update never becomes the previous spec.
     pub previous: Option<Arc<ServiceSpec>>,
-    /// The ports of the spec, in the same order, with their allocated host ports.
+    /// The ports of the spec, in the same order, with their allocated host ports. The ports that only
+    /// the tasks of earlier templates have come last.
     pub ports: Vec<PublishedPort>,
     /// The virtual IP on each network that has one.
     pub addresses: BTreeMap<NetworkId, Ipv4Addr>,
@@ -137,9 +142,9 @@ pub struct Constraint {
 pub struct TaskRestart {
     pub condition: RestartCondition,
     pub delay_ms: u64,
-    /// Maximum number of consecutive replacements in one slot.
+    /// Maximum number of replacements in one slot.
     pub max_attempts: Option<u32>,
-    /// A task that ran at least this long resets the count of attempts.
+    /// Only the replacements within this time before a task's end count.
     pub window_ms: Option<u64>,
 }
 
@@ -185,7 +190,7 @@ pub struct Rollout {
     pub index: u64,
     pub started_at: Timestamp,
     pub completed_at: Option<Timestamp>,
-    /// The reason for a pause or a rollback. Otherwise empty.
+    /// The reason for a pause or a rollback, or why a completed update proves nothing. Otherwise empty.
     pub reason: String,
     /// The slots in which a new task has failed.
     pub failed: BTreeSet<u32>,
@@ -246,6 +251,16 @@ impl ServiceSpec {
     /// Maximum bytes of `document` and `Template::request` together.
     pub const TEXT_MAX: usize = 512 << 10;
 
+    pub const DEADLINE_MS: u64 = 600_000;
+
+    /// Reads [`DEADLINE_LABEL`], in which 0 means no deadline. Returns `None` if it is invalid.
+    pub fn deadline_ms(&self) -> Option<u64> {
+        let Some(text) = self.labels.get(DEADLINE_LABEL) else { return Some(Self::DEADLINE_MS) };
+        let in_unit = |(unit, ms)| text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(ms);
+        let units = [('s', 1000), ('m', 60_000), ('h', 3_600_000)];
+        units.into_iter().find_map(in_unit).or((text == "0").then_some(0))
+    }
+
     /// Returns the number of ready replicas that cold migrations and preemption must leave.
     pub fn minimum(&self) -> u32 {
         self.min_ready.unwrap_or(self.replicas.saturating_sub(1)).min(self.replicas)
@@ -259,6 +274,12 @@ impl ServiceSpec {
 }
 
 impl Template {
+    /// Whether a mount depends on the slot's number, so that each slot has its own data.
+    pub fn has_slot_mounts(&self) -> bool {
+        let request: serde_json::Value = serde_json::from_str(&self.request).unwrap_or_default();
+        request["HostConfig"]["Mounts"].to_string().contains(".Task.Slot")
+    }
+
     /// Derives an ID from a canonical description of everything that the tasks depend on.
     pub fn id_of(description: &[u8]) -> u64 {
         let digest = Sha256::digest(description);

@@ -13,7 +13,7 @@ pub struct Task {
     pub slot: u32,
     /// The [ID of the template](super::Template::id).
     pub template: u64,
-    /// The number of tasks that ended in this slot directly before this task.
+    /// The number of tasks that ended in this slot before this task, within the restart window.
     pub attempt: u32,
     pub phase: TaskPhase,
     /// The time at which the task first became ready.

@@ -43,7 +43,7 @@ pub struct Message {
 pub fn messages(event: &DockerEvent) -> Vec<Message> {
     let docker_action = &event.told.deed;
     let time_ns = event.at.0.saturating_mul(1_000_000);
-    let (action, more) = action_of(docker_action);
+    let (mut action, more) = action_of(docker_action);
     let (kind, id, mut attributes) = match &event.told.subject {
         // A prune event refers to no specific container.
         DockerEventSubject::Container { .. }
@@ -85,7 +85,17 @@ pub fn messages(event: &DockerEvent) -> Vec<Message> {
             }
             ("network", id.to_string(), attributes)
         }
+        DockerEventSubject::Service { id, attributes } => {
+            ("service", id.to_string(), attributes.clone())
+        }
+        DockerEventSubject::Secret { id, name, is_config } => {
+            let kind = if *is_config { "config" } else { "secret" };
+            (kind, id.to_string(), [("name".to_owned(), name.clone())].into())
+        }
     };
+    if scope_of(kind) == "swarm" && *docker_action == DockerAction::Removed {
+        "remove".clone_into(&mut action);
+    }
     attributes.extend(more.into_iter().map(|(name, value)| (name.to_owned(), value)));
     let own = Message { kind, action, id, attributes, time_ns };
     let connection = if *docker_action == DockerAction::Started {
@@ -116,6 +126,10 @@ pub fn messages(event: &DockerEvent) -> Vec<Message> {
         time_ns,
     };
     vec![other, own]
+}
+
+fn scope_of(kind: &str) -> &'static str {
+    if matches!(kind, "service" | "secret" | "config") { "swarm" } else { "local" }
 }
 
 fn network_attributes(name: &str, driver: &str) -> BTreeMap<String, String> {
@@ -206,7 +220,7 @@ pub fn passes(message: &Message, filters: &Filters) -> bool {
         Some(_) | None => name.to_owned(),
     };
     filters.pass("type", |value| value == message.kind)
-        && filters.pass("scope", |value| value == "local")
+        && filters.pass("scope", |value| value == scope_of(message.kind))
         && filters.pass("event", |value| event_fits(value, &message.action))
         && ["container", "network", "volume", "plugin", "node", "service", "secret", "config"]
             .into_iter()
@@ -235,7 +249,7 @@ pub fn show(message: &Message) -> Value {
         "Type": message.kind,
         "Action": message.action,
         "Actor": {"ID": message.id, "Attributes": message.attributes},
-        "scope": "local",
+        "scope": scope_of(message.kind),
         "time": message.time_ns / 1_000_000_000,
         "timeNano": message.time_ns,
     });

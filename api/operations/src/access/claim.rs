@@ -11,6 +11,7 @@
 //! token.
 
 use super::Denied;
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use berth_model::auth::certificate::{Certificate, CertificateSubject};
 use berth_model::{Credential, Timestamp};
 use berth_wire::tls::{Peer, Role};
@@ -48,7 +49,8 @@ impl Claim {
         header: impl Fn(&str) -> Option<&'a str>,
     ) -> Result<Claim, Denied> {
         if let Some(authorization) = header("authorization") {
-            let token = bearer(authorization).ok_or(Denied::UnknownToken)?;
+            let token =
+                token_in(authorization, is_from_page(&header)).ok_or(Denied::UnknownToken)?;
             return token.parse().map(Claim::Token).map_err(|_| Denied::UnknownToken);
         }
         match connection {
@@ -75,9 +77,15 @@ pub fn certificate(peer: &Peer) -> Certificate {
     }
 }
 
-fn bearer(authorization: &str) -> Option<&str> {
-    let (scheme, token) = authorization.split_once(' ')?;
-    scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
+/// Returns a bearer token, or the password of Basic authentication. A browser adds a remembered
+/// password to the requests of any page, so pages cannot use that.
+fn token_in(authorization: &str, is_from_page: bool) -> Option<String> {
+    let (scheme, value) = authorization.split_once(' ')?;
+    if scheme.eq_ignore_ascii_case("basic") && !is_from_page {
+        let pair = String::from_utf8(BASE64_STANDARD.decode(value.trim()).ok()?).ok()?;
+        return Some(pair.split_once(':')?.1.to_owned());
+    }
+    scheme.eq_ignore_ascii_case("bearer").then(|| value.trim().to_owned())
 }
 
 /// Whether the request was sent by a web page. Browsers send `Sec-Fetch-Site` to loopback and HTTPS
@@ -263,5 +271,11 @@ mod parsers {
             };
             Claim::read(&Connection::Local, header)
         });
+    }
+
+    #[test]
+    fn basic_password_is_a_token_unless_a_page_sent_it() {
+        assert_eq!(token_in("Basic YTpi", false).as_deref(), Some("b"));
+        assert_eq!([token_in("Basic YTpi", true), token_in("Basic YQ==", false)], [None, None]);
     }
 }

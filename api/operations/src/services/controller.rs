@@ -7,13 +7,14 @@
 use super::tasks;
 use crate::access::Caller;
 use crate::controllers::driver::{Controller, PAUSE_AFTER_PANIC, Pass, PassError};
+use crate::task_template::sample_task;
 use crate::{Cause, Context, ErrorKind, OperationError, Operations, View, clock};
 use berth_model::command::Principal;
 use berth_model::service::{Service, ServiceStep};
 use berth_model::view::SYSTEM_ENDPOINT;
 use berth_model::{ServiceId, Timestamp};
 use berth_scheduler::Fleet;
-use berth_scheduler_core::services::{ServicePlan, plan};
+use berth_scheduler_core::services::{ServicePlan, plan, plan_with_sample};
 use futures_util::future::{BoxFuture, FutureExt as _};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use rand::seq::SliceRandom as _;
@@ -243,13 +244,35 @@ impl Job {
     }
 
     fn has_work(&self) -> bool {
-        let has_problem = self.service().is_some_and(|service| service.problem.is_some());
+        let has_news = self.service().is_some_and(|service| service.problem != self.plan.problem);
         !self.plan.steps.is_empty()
+            || self.plan.needs_sample
             || self.relocates
-            || if self.places() { self.may_place } else { has_problem }
+            || if self.places() { self.may_place } else { has_news }
     }
 
-    async fn run(self) -> Option<Placing> {
+    /// Plans again, with a task of the current template, so that no task stops without a successor.
+    async fn checked_plan(&self) -> Option<ServicePlan> {
+        let (service, id) = (self.service()?, self.id);
+        let slot = self.view.fleet.slots(service).iter().next().unwrap_or(1);
+        let names = sample_task(id, service.name(), slot, 0);
+        let sample = tasks::plan(&self.context, &self.view, &service.spec.template, names).await;
+        let sample = sample.map(|(task, _)| task.new.spec).map_err(|error| error.message);
+        let fleet = Arc::clone(&self.view.fleet);
+        let planned = tokio::task::spawn_blocking(move || {
+            plan_with_sample(&fleet, id, clock::now(), sample.as_ref().map_err(String::as_str))
+        });
+        match planned.await {
+            Ok(plan) => Some(plan),
+            // The driver reports the panic.
+            Err(error) => std::panic::resume_unwind(error.try_into_panic().ok()?),
+        }
+    }
+
+    async fn run(mut self) -> Option<Placing> {
+        if self.plan.needs_sample {
+            self.plan = Box::pin(self.checked_plan()).await?;
+        }
         let Job { context, view, plan, .. } = &self;
         let key = (self.id, plan.version);
         if !plan.steps.is_empty()
@@ -271,7 +294,7 @@ impl Job {
         let problem = match &placed {
             Err(error) if is_stale || is_of_scheduler(error) => service.problem.clone(),
             Err(error) => Some(error.message.clone()),
-            Ok(()) => None,
+            Ok(()) => plan.problem.clone(),
         };
         if problem != service.problem {
             let reported = tasks::advance(context, view, key, vec![ServiceStep::Report(problem)]);

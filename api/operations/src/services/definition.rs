@@ -1,14 +1,15 @@
 //! A service as its client defines it. Each API converts its request to this form.
 
 use super::check_supported;
-use crate::task_template::TaskTemplate;
+use crate::task_template::{TaskTemplate, sample_task};
 use crate::{Context, OperationError, View, networks};
 use berth_docker_notation::name;
 use berth_docker_notation::service::request::ServiceRequest;
 use berth_docker_notation::service::{Draft, EndpointObjects};
 use berth_model::rejection::NameKind;
-use berth_model::service::Service;
+use berth_model::service::{Service, ServiceSpec};
 use berth_model::{Rejection, ServiceId};
+use std::sync::Arc;
 
 /// The networks, secrets and hosts are resolved. The image and the volumes are not.
 pub struct ServiceDefinition<'a> {
@@ -58,11 +59,32 @@ impl<'a> ServiceDefinition<'a> {
             hosts: view.fleet.hosts_allowed(view.endpoint).collect(),
         };
         let draft = Draft::new(request, &objects);
-        let draft = draft.map_err(|invalid| OperationError::from(invalid).into_dependency())?;
+        let mut draft = draft.map_err(|invalid| OperationError::from(invalid).into_dependency())?;
         if !draft.spec.ports.is_empty() {
             networks::check_supported(view)?;
         }
         let template = TaskTemplate::decode(&draft.spec.template)?;
+        add_host_name(id, &template, &mut draft.spec)?;
         Ok(Self { id, current, draft, template })
     }
+}
+
+/// Makes a host name that all tasks have an alias of the service, so that it leads only to ready
+/// tasks. A name for each slot still resolves at once, because clusters form through such names.
+fn add_host_name(
+    id: ServiceId,
+    template: &TaskTemplate,
+    spec: &mut ServiceSpec,
+) -> Result<(), OperationError> {
+    let of_task = |n: u8| {
+        template.task(sample_task(id, &spec.name, n.into(), n)).map(|(it, _)| it.network.hostname)
+    };
+    let name = of_task(1)?;
+    if !name.is_empty() && name != spec.name && name == of_task(2)? {
+        let networks = Arc::make_mut(&mut spec.template).networks.iter_mut();
+        networks
+            .filter(|it| !it.aliases.contains(&name))
+            .for_each(|it| it.aliases.push(name.clone()));
+    }
+    Ok(())
 }

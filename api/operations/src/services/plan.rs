@@ -1,12 +1,14 @@
 //! Resolves a service's definition against the endpoint: its image and its volumes.
 //!
 //! Guarantees: while the task template is unchanged, a service keeps its image, even if the tag has
-//! moved. A new template has passed the checks of a container create.
+//! moved. An update of the template follows the tag. A new template has
+//! passed the checks of a container create.
 
 use super::{ServiceDefinition, tasks, volumes};
 use crate::images::pull::{self, PullEvent};
 use crate::task_template::sample_task;
 use crate::{Context, ErrorKind, OperationError, View};
+use berth_docker_notation::container::removal::name_of;
 use berth_docker_notation::container::spec;
 use berth_docker_notation::image::reference::{self, Reference};
 use berth_docker_notation::service::Draft;
@@ -37,6 +39,7 @@ pub(super) async fn plan(
     credentials: Option<Credentials>,
 ) -> Result<PlannedService, OperationError> {
     volumes::limit_writers(view, id, &template, &mut draft)?;
+    volumes::check_other_services(view, id, &mut draft)?;
     let old = current.map(|service| &service.spec.template);
     if let Some(old) = old.filter(|old| draft.template_id(old.image) == old.id) {
         draft.spec.template = Arc::clone(old);
@@ -46,6 +49,15 @@ pub(super) async fn plan(
     spec::check(&template.task(sample_task(id, &draft.spec.name, 1, 0))?.0)?;
     let reference = draft.spec.template.image_reference.clone();
     let image = match (find_image(view, &reference, old)?, credentials) {
+        (Some(image), credentials) if old.is_some() && may_have_moved(view, &reference, image) => {
+            let newest = match credentials {
+                Some(it) => pull_image(context, &reference, it).await.map_err(|error| {
+                    format!("the update uses the stored image, which may be outdated: {error}")
+                }),
+                None => Err(format!("image {reference} will be pulled if its tag has moved")),
+            };
+            newest.map_err(|warning| draft.warnings.push(warning)).unwrap_or(image)
+        }
         (Some(image), _) => image,
         (None, Some(credentials)) => pull_image(context, &reference, credentials).await?,
         (None, None) => {
@@ -123,6 +135,15 @@ fn find_image(
         return Err(error.into_dependency());
     }
     Ok(old.filter(|old| old.image_reference == reference).map(|old| old.image))
+}
+
+/// Whether `reference` is a tag, and the image is known to be in that tag's repository. An image that
+/// was only built or loaded is not.
+fn may_have_moved(view: &View, reference: &str, image: ImageId) -> bool {
+    let Ok(Reference::Tag(tag)) = reference::parse(reference) else { return false };
+    view.fleet
+        .image(view.endpoint, image)
+        .is_some_and(|it| it.digests().any(|digest| name_of(digest) == name_of(&tag)))
 }
 
 async fn pull_image(

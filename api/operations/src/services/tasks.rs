@@ -20,6 +20,8 @@ use berth_scheduler::{Fleet, SubmitError};
 use berth_scheduler_core::services::Vacancy;
 use std::time::Duration;
 
+/// Tools recognise the containers of tasks by this empty label.
+const TASK_MARK_LABEL: &str = "com.docker.swarm.task";
 /// Where disks or images restrict the choice of hosts, a service is placed in this many rounds. Each
 /// round sees the placements of the rounds before it.
 const ROUNDS: usize = 64;
@@ -73,6 +75,7 @@ pub async fn plan(
     // The service's rules select by these labels, and guide the placement of volumes and images.
     spec.labels.insert(SERVICE_ID_LABEL.to_owned(), names.service.to_string());
     spec.labels.insert(TEMPLATE_LABEL.to_owned(), template.id.to_string());
+    spec.labels.insert(TASK_MARK_LABEL.to_owned(), String::new());
     planned.mount_secrets(view, &template.secrets)?;
     let is_specific = is_specific || has_own_tag || planned.has_anonymous_volumes();
     Ok((planned, is_specific))

@@ -7,11 +7,13 @@ use crate::{OperationError, View};
 use berth_docker_notation::service::Draft;
 use berth_docker_notation::volume::mounts::VolumeMountRequest;
 use berth_docker_notation::volume::{VolumeSettings, bind};
-use berth_model::ServiceId;
-use berth_model::service::UpdateOrder;
+use berth_model::service::{ServiceSpec, UpdateOrder};
 use berth_model::shared_volume::has_shared_option;
 use berth_model::volume::{DEFAULT_STORE, StorePlace};
+use berth_model::{ContainerId, ServiceId};
 use std::collections::BTreeMap;
+
+const COMPARED_SLOTS_MAX: u32 = 64;
 
 /// Refuses replicas that would write the same disk. If a task and its successor would, makes the
 /// rollouts stop the task first.
@@ -56,6 +58,64 @@ pub(super) fn limit_writers(
         }
     }
     Ok(())
+}
+
+/// Refuses a disk that another service mounts too, unless both only read it. One of them would never
+/// start. A conflict that exists already is only a warning, so that both services can still change.
+pub(super) fn check_other_services(
+    view: &View,
+    id: ServiceId,
+    draft: &mut Draft,
+) -> Result<(), OperationError> {
+    let own = named_volumes(id, &draft.spec);
+    if own.is_empty() {
+        return Ok(());
+    }
+    let before = view.fleet.service(id).map(|it| named_volumes(id, &it.spec)).unwrap_or_default();
+    for other in view.fleet.services_of(view.endpoint).filter(|it| it.id != id) {
+        for (name, theirs) in named_volumes(other.id, &other.spec) {
+            let conflicts = |it: &&VolumeMountRequest| !(it.read_only && theirs.read_only);
+            let mine = own.get(&name).filter(conflicts);
+            let Some(mine) = mine.filter(|_| is_unshared_disk(view, &name, &theirs.volume)) else {
+                continue;
+            };
+            let other = other.name();
+            if has_shared_option(&mine.volume.options) {
+                draft.warnings.push(format!(
+                    "no task starts until service {other} mounts volume {name} with Shared=true too"
+                ));
+                continue;
+            }
+            let text = format!(
+                "service {other} mounts volume {name} too, and a disk with a writer is attached to one \
+                 container VM at a time; give the volume the option Shared=true (in a stack file: \
+                 `driver_opts: {{Shared: \"true\"}}`). A shared volume is slower, and databases such as \
+                 SQLite can lose rows on it"
+            );
+            match before.get(&name).filter(conflicts) {
+                Some(_) => draft.warnings.push(text),
+                None => return Err(OperationError::bad(text)),
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns the mounts of the first slots by volume. Of two mounts of one volume, a writable one counts.
+fn named_volumes(id: ServiceId, spec: &ServiceSpec) -> BTreeMap<String, VolumeMountRequest> {
+    let Ok(template) = TaskTemplate::decode(&spec.template) else { return BTreeMap::new() };
+    let slots =
+        spec.replicas.min(if spec.template.has_slot_mounts() { COMPARED_SLOTS_MAX } else { 1 });
+    let of_slot = |slot| {
+        let mut names = sample_task(id, &spec.name, slot, 0);
+        // The tasks of two services never have equal IDs.
+        names.task.id = ContainerId::from_bytes(*id.as_bytes());
+        template.mounts(names).ok()
+    };
+    let mut all =
+        Vec::from_iter((1..=slots).filter_map(of_slot).flat_map(|it| it.volumes.into_values()));
+    all.sort_by_key(|it| !it.read_only);
+    all.into_iter().filter_map(|it| Some((it.volume.name.clone()?, it))).collect()
 }
 
 fn is_unshared_disk(view: &View, name: &str, settings: &VolumeSettings) -> bool {

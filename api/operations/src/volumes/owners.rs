@@ -4,7 +4,7 @@
 
 use crate::task_template::{TaskTemplate, sample_task};
 use berth_docker_notation::volume::bind;
-use berth_model::service::{Service, ServiceSpec};
+use berth_model::service::{Service, ServiceSpec, Slots};
 use berth_model::volume::Mount;
 use berth_model::{ContainerId, ContainerVm, EndpointId, Rejection, VmState, Volume};
 use berth_scheduler::Fleet;
@@ -87,7 +87,12 @@ impl<'a> VolumeOwners<'a> {
         for (service, spec, name) in &self.named {
             match slot_of(name, &volume.name) {
                 None => {}
-                Some(slot) if slot > spec.replicas => has_absent = true,
+                Some(slot @ 1..)
+                    if !(Slots { count: spec.replicas, ..self.fleet.slots(service) })
+                        .contains(slot) =>
+                {
+                    has_absent = true
+                }
                 Some(_) if std::ptr::eq(*spec, &*service.spec) => {
                     return Some(Owner::Service(service.name()));
                 }

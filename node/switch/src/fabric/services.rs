@@ -19,6 +19,10 @@ pub struct Services {
     /// The published ports, each with whether this host listens on it.
     ports: BTreeMap<HostPort, (ServiceTarget, bool)>,
     pools: BTreeMap<PoolId, Pool>,
+    /// The backends' port behind each published port of a service, or of an earlier template.
+    targets: BTreeMap<(ServiceId, HostPort), u16>,
+    /// The backends of earlier templates, with the [entry](ServiceId::of_template) that has their ports.
+    outdated: BTreeMap<ContainerId, ServiceId>,
     /// The service of each backend that has a NIC socket on this host.
     local_tasks: BTreeMap<ContainerId, ServiceId>,
     local_nics: BTreeSet<(NetworkId, Ipv4Addr)>,
@@ -30,8 +34,9 @@ pub struct ServiceTarget {
     pub service: ServiceId,
     /// `None` for a connection to a published port.
     pub virtual_ip: Option<(NetworkId, Ipv4Addr)>,
-    /// The port of the backends.
+    /// The port of the backends, except for those of earlier templates.
     pub port: u16,
+    pub published: Option<HostPort>,
 }
 
 #[derive(Default)]
@@ -53,7 +58,9 @@ impl Services {
     pub fn new(state: &NetworkState, own: Option<SwitchAddress>) -> Services {
         let mut services = Services::default();
         let local: BTreeSet<ContainerId> = state.cables.values().map(|it| it.container).collect();
-        for (&service, frontend) in &state.services.frontends {
+        for (&service, frontend) in
+            state.services.frontends.iter().filter(|(id, _)| !id.is_of_template())
+        {
             let mut runs_here = false;
             for (task, backend) in state.services.backends_of(service) {
                 runs_here |= Some(backend.at) == own;
@@ -74,9 +81,23 @@ impl Services {
             let addresses = frontend.addresses.iter();
             let addresses = addresses.filter_map(|it| Some(((it.network, it.address?), service)));
             services.virtual_ips.extend(addresses);
-            for &(published, port) in &frontend.ports {
-                let target = ServiceTarget { service, virtual_ip: None, port };
-                services.ports.insert(published, (target, runs_here || !frontend.alone));
+            let earlier = || state.services.frontends.range(service.of_templates());
+            for (&entry, _) in earlier() {
+                services
+                    .outdated
+                    .extend(state.services.backends_of(entry).map(|(task, _)| (task, entry)));
+            }
+            for (&entry, version) in earlier().chain([(&service, frontend)]) {
+                for &(published, port) in &version.ports {
+                    let target = ServiceTarget {
+                        service,
+                        virtual_ip: None,
+                        port,
+                        published: Some(published),
+                    };
+                    services.ports.insert(published, (target, runs_here || !frontend.alone));
+                    services.targets.insert((entry, published), port);
+                }
             }
         }
         services
@@ -102,14 +123,21 @@ impl Services {
         ports.filter_map(|(port, (target, is_served))| is_served.then_some((*port, *target)))
     }
 
+    /// Returns the port at which a backend takes a connection, unless its template lacks the published port.
+    pub(crate) fn port_of(&self, target: &ServiceTarget, task: ContainerId) -> Option<u16> {
+        let Some(published) = target.published else { return Some(target.port) };
+        let entry = self.outdated.get(&task).unwrap_or(&target.service);
+        self.targets.get(&(*entry, published)).copied()
+    }
+
     /// Returns `None` if the pool has no backends.
     pub fn pool(&self, id: &PoolId) -> Option<&Pool> {
         self.pools.get(id)
     }
 
-    /// Returns the service of a local container VM, if the VM is a backend.
+    /// Returns the entry with the ports of a local container VM, if the VM is a backend.
     pub fn of_local_task(&self, task: ContainerId) -> Option<ServiceId> {
-        self.local_tasks.get(&task).copied()
+        self.local_tasks.get(&task).map(|service| *self.outdated.get(&task).unwrap_or(service))
     }
 
     pub fn is_local_backend(&self, network: NetworkId, address: Ipv4Addr) -> bool {

@@ -74,7 +74,11 @@ impl Balancer {
         let BalancerState { cursors, failures } = &mut *state;
         // Start at a random backend, so that not all hosts begin with the same.
         let cursor = cursors.entry(target.pool()).or_insert_with(|| rand::random::<u16>().into());
-        let candidates = ring(&pool.ready, *cursor).chain(ring(&pool.suspect, *cursor));
+        let has_port =
+            |(_, it): &(usize, Member)| fabric.services().port_of(target, it.task).is_some();
+        let [ready, suspect] = [&pool.ready, &pool.suspect]
+            .map(|it| ring(it, *cursor).filter(has_port).take(CANDIDATES_MAX));
+        let candidates = ready.chain(suspect);
         let mut best: Option<(Rank, usize, Member)> = None;
         for (position, member) in candidates.filter(|(_, it)| !refused.contains(&it.task)) {
             let failed_at = failures.get(&(member.task, target.port));
@@ -116,7 +120,8 @@ impl Balancer {
         client: Option<SocketAddr>,
     ) -> Option<FlowHandle> {
         let (nic, network) = (member.nic, member.nic.network);
-        let guest = SocketAddr::new(nic.address.into(), target.port);
+        let port = self.flows.datapath().fabric().services().port_of(target, member.task)?;
+        let guest = SocketAddr::new(nic.address.into(), port);
         let own = target.virtual_ip.map_or(nic.gateway, |(_, address)| address);
         let sources = published::sources(nic.subnet, own, client);
         let flows = sources.map(|remote| Flow { kind, network, guest, remote });
@@ -145,7 +150,7 @@ impl Balancer {
 
 /// Returns the members and their positions, starting at `cursor` and wrapping around.
 fn ring(members: &[Member], cursor: usize) -> impl Iterator<Item = (usize, Member)> {
-    (0..members.len().min(CANDIDATES_MAX)).map(move |step| {
+    (0..members.len()).map(move |step| {
         let position = (cursor + step) % members.len();
         (position, members[position])
     })

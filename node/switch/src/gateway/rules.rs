@@ -110,7 +110,7 @@ impl GatewayRules {
         let IpAddr::V4(address) = flow.remote.ip() else { return None };
         let service = self.services.at(flow.network, address)?;
         let virtual_ip = Some((flow.network, address));
-        Some(ServiceTarget { service, virtual_ip, port: flow.remote.port() })
+        Some(ServiceTarget { service, virtual_ip, port: flow.remote.port(), published: None })
     }
 
     fn published(&self, flow: &Flow) -> Option<FlowVerdict> {

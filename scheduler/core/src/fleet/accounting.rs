@@ -60,13 +60,21 @@ impl<'a> HostAllocation<'a> {
     }
 }
 
+/// Returns the part of a container VM's quota usage that does not depend on a run.
+pub(super) fn usage_at_rest(vm: &ContainerVm) -> Usage {
+    match vm.extension.outside_quota() {
+        true => Usage::default(),
+        false => Usage { disk: vm.spec.demand.disk_total(), containers: 1, ..Usage::default() },
+    }
+}
+
 impl Fleet {
     pub(super) fn add_container(&mut self, at: ApplyContext, mut vm: ContainerVm) {
         if self.feature_level >= FeatureLevel::EXTENSIONS {
             vm.convert_privileged_entry();
         }
         self.hash.add(hash::container_creation(&vm));
-        let more = Usage { disk: vm.spec.demand.disk_total(), containers: 1, ..Usage::default() };
+        let more = usage_at_rest(&vm);
         self.account_usage(vm.endpoint(), more, Way::In);
         self.indexes.add_user(&vm);
         self.container_in(at.index, &vm, None);
@@ -124,7 +132,7 @@ impl Fleet {
     pub(super) fn drop_container(&mut self, at: ApplyContext, id: ContainerId) {
         let Some(vm) = self.containers.remove(&id) else { return };
         self.hash.take(hash::container_creation(&vm));
-        let less = Usage { disk: vm.spec.demand.disk_total(), containers: 1, ..Usage::default() };
+        let less = usage_at_rest(&vm);
         self.account_usage(vm.endpoint(), less, Way::Out);
         self.indexes.take_user(&vm);
         self.container_out(at.index, &vm, None);

@@ -169,11 +169,14 @@ impl Fleet {
     }
 }
 
-/// Rejects a client's change of the setting that only the steps of a service may change.
+/// Rejects a client's change of the settings that only the steps of a service may change.
 pub(super) fn check_not_task(
     mut kinds: impl Iterator<Item = SettingKind>,
 ) -> Result<(), Rejection> {
-    match kinds.any(|kind| kind == SettingKind::Task) {
+    use SettingKind::{OldFrontends, OutsideQuota, SkippedSlots, SlotRestarts, Task};
+    match kinds
+        .any(|kind| [Task, SkippedSlots, OldFrontends, SlotRestarts, OutsideQuota].contains(&kind))
+    {
         true => Err(invalid("setting", "Task", "only a service can create or change its tasks")),
         false => Ok(()),
     }

@@ -501,8 +501,7 @@ impl Fleet {
 fn usage_of(vm: &ContainerVm) -> Usage {
     let charge: Resources =
         vm.state.charged().map(|(_, it)| it).or(vm.extension.quota_claim()).unwrap_or_default();
-    let disk = vm.spec.demand.disk_total();
-    Usage { cpu: charge.cpu, memory: charge.memory, disk, containers: 1 }
+    Usage { cpu: charge.cpu, memory: charge.memory, ..super::accounting::usage_at_rest(vm) }
 }
 
 /// Returns a reservation's contribution to its endpoint's quota usage. A claimed reservation adds

@@ -72,6 +72,7 @@ pub(crate) use network::directory_index::{LocalMembers, Members, Switches};
 pub(crate) use network::ports::{PublishedPorts, ServingClusters};
 pub(crate) use projection::ProjectedHostLoad;
 pub use query::{Prefixed, ReservationsByHost};
+pub(crate) use service::Obstacle;
 pub(crate) use service::index::{Backends, ServiceIndex};
 #[cfg(any(test, feature = "testing"))]
 pub use visits::count_visits;

@@ -17,7 +17,10 @@ use berth_model::secret::{
 use berth_model::service::TaskPhase;
 use berth_model::view::bounds::LABELS_MAX;
 use berth_model::volume::KNOWN;
-use berth_model::{ContainerSpec, EndpointId, FeatureLevel, Rejection, SecretId, VmState};
+use berth_model::{
+    ContainerSpec, DockerAction, DockerEventBody, DockerEventSubject, EndpointId, FeatureLevel,
+    Rejection, SecretId, VmState,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -62,6 +65,7 @@ impl Fleet {
                 check_labels(&labels)?;
                 let meta = at.meta(at.endpoint, labels);
                 self.create_secret(Secret { id, name, content, updated_at: at.time, meta })?;
+                self.emit_secret_event(at, id, DockerAction::Created);
             }
             SecretCommand::Label { id, version, labels } => {
                 let mut secret = self.own_secret(at, id)?.clone();
@@ -71,6 +75,7 @@ impl Fleet {
                 check_labels(&labels)?;
                 (secret.meta.labels, secret.meta.modified) = (labels, at.index);
                 self.put_secret(Secret { updated_at: at.time, ..secret });
+                self.emit_secret_event(at, id, DockerAction::Updated);
             }
             SecretCommand::Reseal { id, sealed } => {
                 let secret = self.own_secret(at, id)?;
@@ -85,14 +90,26 @@ impl Fleet {
                     let what = format!("{} {}", secret.kind().name_kind(), secret.name);
                     return Err(Rejection::InUse { what, by });
                 }
-                if self.has_safeguards() && self.is_needed_by_rollout(secret) {
-                    self.put_secret(Secret { name: String::new(), ..secret.clone() });
+                let secret = secret.clone();
+                self.emit_secret_event(at, id, DockerAction::Removed);
+                if self.has_safeguards() && self.is_needed_by_rollout(&secret) {
+                    self.put_secret(Secret { name: String::new(), ..secret });
                 } else {
                     self.take_secret(id);
                 }
             }
         }
         Ok(Change::SecretChanged)
+    }
+
+    fn emit_secret_event(&mut self, at: ApplyContext, id: SecretId, action: DockerAction) {
+        let Some(secret) = self.secret(id).filter(|it| self.has_safeguards() && !it.is_removed())
+        else {
+            return;
+        };
+        let (name, is_config) = (secret.name.clone(), secret.kind() == SecretKind::Config);
+        let subject = DockerEventSubject::Secret { id, name, is_config };
+        self.emit_docker_event(at, secret.meta.endpoint, DockerEventBody { subject, deed: action });
     }
 
     fn create_secret(&mut self, secret: Secret) -> Result<(), Rejection> {
@@ -194,6 +211,7 @@ impl Fleet {
         let used: BTreeSet<SecretId> =
             self.secret_uses(at.endpoint, true).map(|(id, ..)| id).collect();
         for id in all.into_iter().filter(|id| !used.contains(id)) {
+            self.emit_secret_event(at, id, DockerAction::Removed);
             self.take_secret(id);
         }
     }

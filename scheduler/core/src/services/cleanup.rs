@@ -5,7 +5,7 @@
 use super::slot::{TaskVm, is_live};
 use crate::fleet::Fleet;
 use berth_model::service::{Service, ServiceStep, TaskPhase};
-use berth_model::{ContainerVm, Timestamp, VmState};
+use berth_model::{ContainerVm, Timestamp, Usage, VmState};
 use std::cmp::Reverse;
 
 /// The number of failed tasks that a service keeps, and for how long.
@@ -18,8 +18,8 @@ pub(super) fn steps(
     tasks: &[TaskVm<'_>],
     now: Timestamp,
 ) -> Vec<ServiceStep> {
-    // Failed tasks may hold the quota, the addresses or the disk space that a new task lacks.
-    let keeps_history = service.is_some_and(|service| service.problem.is_none())
+    // Failed tasks may hold the addresses or the disk space that a new task lacks.
+    let keeps_history = service.is_some_and(|service| !super::cannot_create(service))
         && !tasks.iter().any(|it| matches!(it.vm.state, VmState::Pending { refused: Some(_) }));
     let (mut steps, mut history) = (Vec::new(), Vec::new());
     for &TaskVm { vm, task } in tasks.iter().filter(|it| it.task.phase != TaskPhase::Active) {
@@ -33,6 +33,7 @@ pub(super) fn steps(
             && task.phase == TaskPhase::Failed
             && now.0 < finished_at.0.saturating_add(HISTORY_MS)
             && !is_in_drained_cluster(fleet, vm)
+            && !holds_needed_address(fleet, vm)
         {
             history.push((Reverse(finished_at), vm.id));
         } else {
@@ -40,8 +41,38 @@ pub(super) fn steps(
         }
     }
     history.sort_unstable();
-    steps.extend(history.iter().skip(HISTORY_MAX).map(|(_, id)| ServiceStep::Remove(*id)));
+    let kept = service.filter(|_| !history.is_empty()).map_or(0, |it| room_for_history(fleet, it));
+    steps.extend(history.iter().skip(kept).map(|(_, id)| ServiceStep::Remove(*id)));
     steps
+}
+
+/// History does not count against the quota, but together they must not exceed it for long.
+fn room_for_history(fleet: &Fleet, service: &Service) -> usize {
+    let owner = service.meta.endpoint;
+    if fleet
+        .endpoint(owner)
+        .is_none_or(|it| it.quota.containers.is_none() && it.quota.disk.is_none())
+    {
+        return HISTORY_MAX;
+    }
+    let is_history = |vm: &&ContainerVm| vm.extension.outside_quota() && vm.has_ended();
+    let mut all = Vec::from_iter(fleet.containers_of(owner).filter(is_history));
+    all.sort_by_key(|vm| Reverse(vm.meta.created));
+    let mut more = Usage::default();
+    let fitting = all.into_iter().take_while(|vm| {
+        more.disk += vm.spec.demand.disk_total();
+        more.containers += 1;
+        fleet.quota_short(owner, more).is_none()
+    });
+    fitting
+        .filter_map(ContainerVm::task)
+        .filter(|it| it.service == service.id)
+        .count()
+        .min(HISTORY_MAX)
+}
+
+fn holds_needed_address(fleet: &Fleet, vm: &ContainerVm) -> bool {
+    fleet.services_of(vm.endpoint()).any(super::cannot_create) && fleet.is_on_full_network(vm)
 }
 
 /// Whether the drain of a cluster might have to move the stopped container VM's disk or pin.

@@ -3,6 +3,9 @@
 //! | file | job |
 //! |---|---|
 //! | `slot` | groups the tasks by slot, and judges a single task |
+//! | `updates` | chooses the old tasks that a rollout replaces next |
+//! | `successors` | predicts whether new tasks would get a host |
+//! | `verdict` | completes or fails a rollout |
 //! | `cleanup` | stops and removes the tasks that have left their slots |
 //! | `status` | counts replicas, and explains why a service has not converged |
 //!
@@ -13,19 +16,22 @@
 mod cleanup;
 mod slot;
 mod status;
+mod successors;
 #[cfg(test)]
 mod tests;
+mod updates;
+mod verdict;
 
 pub use status::{Degradation, ServiceStatus, degradation, status, task_problem};
 
 use crate::fleet::Fleet;
-use berth_model::service::{
-    FailureAction, RolloutState, Service, ServiceStep, Task, UpdateOrder, UpdatePolicy,
-};
-use berth_model::{ContainerId, ContainerVm, Health, ServiceId, Timestamp, VmState};
+use berth_model::service::{RolloutState, Service, ServiceStep, Task, UpdateOrder, UpdatePolicy};
+use berth_model::{ContainerId, ContainerSpec, ContainerVm, Health, ServiceId, Timestamp, VmState};
 use berth_wire::planted::{self, Bug};
 use slot::{Slot, TaskVm, slots_of};
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use successors::Successors;
 
 /// Maximum number of steps, starts and new tasks in one plan. The next plan has the rest.
 pub const BATCH_MAX: usize = 1024;
@@ -34,6 +40,8 @@ pub const BATCH_MAX: usize = 1024;
 const REFUSED_MAX: usize = 64;
 /// Maximum number of the current template's tasks that wait for their first host.
 const UNPLACED_MAX: usize = 4 * BATCH_MAX;
+/// The start of every [`ServicePlan::problem`].
+const HELD: &str = "the next task is not stopped, because";
 
 /// The next actions for one service. Submit `steps` first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -48,6 +56,10 @@ pub struct ServicePlan {
     pub start: Vec<ContainerId>,
     /// The time at which the plan changes, even if the fleet does not.
     pub wake_at: Option<Timestamp>,
+    /// Whether the plan assumes that new tasks can be placed. Replace it with [`plan_with_sample`].
+    pub needs_sample: bool,
+    /// The reason why the rollout waits, for [`Service::problem`].
+    pub problem: Option<String>,
 }
 
 /// A slot that needs a new task.
@@ -74,11 +86,50 @@ struct Planner<'a> {
     room: usize,
     /// The tasks whose update has not begun.
     outdated: Vec<TaskVm<'a>>,
+    /// The old tasks that have ended.
+    ended: Vec<TaskVm<'a>>,
+    /// The old tasks whose successor may wait for their resources, after a change of the order.
+    in_the_way: Vec<TaskVm<'a>>,
+    /// The slots that cannot run.
+    stuck: BTreeSet<u32>,
+    /// The other slots whose next task still needs a host.
+    emptied: BTreeSet<u32>,
+    /// The number of slots that the restart policy leaves down.
+    given_up: u32,
+    /// Whether a task of the current template has outlasted the monitor time and still runs, or has
+    /// done its work.
+    has_proof: bool,
+    successors: Option<Result<Successors<'a>, &'a str>>,
     plan: ServicePlan,
 }
 
 /// Plans the next steps of a service, or of the tasks that a removed service left.
 pub fn plan(fleet: &Fleet, id: ServiceId, now: Timestamp) -> ServicePlan {
+    make_plan(fleet, id, now, None)
+}
+
+/// Like [`plan`], but stops a task only if its successor can be placed, which takes longer. `sample`
+/// is the spec of a task of the current template, or the reason why none can be made.
+pub fn plan_with_sample(
+    fleet: &Fleet,
+    id: ServiceId,
+    now: Timestamp,
+    sample: Result<&ContainerSpec, &str>,
+) -> ServicePlan {
+    make_plan(fleet, id, now, Some(sample))
+}
+
+/// Whether the controller has failed to create or start a task.
+fn cannot_create(service: &Service) -> bool {
+    service.problem.as_ref().is_some_and(|it| !it.starts_with(HELD))
+}
+
+fn make_plan(
+    fleet: &Fleet,
+    id: ServiceId,
+    now: Timestamp,
+    sample: Option<Result<&ContainerSpec, &str>>,
+) -> ServicePlan {
     let service = fleet.service(id);
     let version = service.map_or(0, Service::version);
     if fleet.hold_on(&berth_model::Record::Service(id)).is_some() {
@@ -99,6 +150,14 @@ pub fn plan(fleet: &Fleet, id: ServiceId, now: Timestamp) -> ServicePlan {
             unfinished: 0,
             room: room_for(service, &tasks),
             outdated: Vec::new(),
+            ended: Vec::new(),
+            in_the_way: Vec::new(),
+            stuck: BTreeSet::new(),
+            emptied: BTreeSet::new(),
+            given_up: 0,
+            has_proof: false,
+            successors: sample
+                .map(|it| it.map(|spec| Successors::new(fleet, service, &tasks, spec))),
             plan,
         };
         plan = planner.run(&tasks);
@@ -125,53 +184,22 @@ impl<'a> Planner<'a> {
         if self.judge_failures(tasks) {
             return self.plan;
         }
-        let replicas = self.service.spec.replicas;
-        for slot in slots_of(self.service, tasks) {
-            if slot.number <= replicas {
+        self.stuck = self.find_stuck(tasks);
+        let required = self.fleet.slots(self.service);
+        for slot in slots_of(self.fleet, self.service, tasks) {
+            if required.contains(slot.number) {
                 self.fill(&slot);
             } else if let Some(it) = slot.active().min_by_key(|it| self.fleet.is_ready(it.vm)) {
                 // One task at a time, because only the slot's last ready task counts as a replica.
                 self.retire(it.vm);
             }
         }
+        self.update_ended();
         self.begin_updates();
-        if self.unfinished == 0 && self.service.state().is_some_and(RolloutState::is_running) {
-            self.plan.steps.push(ServiceStep::Complete);
+        if self.service.state().is_some_and(RolloutState::is_running) {
+            self.conclude(tasks);
         }
         self.plan
-    }
-
-    /// Records the rollout's failed tasks, and applies the failure action. Returns true if it added
-    /// steps, which must take effect before anything else is planned.
-    fn judge_failures(&mut self, tasks: &[TaskVm<'a>]) -> bool {
-        let (service, policy) = (self.service, self.policy);
-        let Some(rollout) = service.rollout.as_ref().filter(|it| it.state.is_running()) else {
-            return false;
-        };
-        let new = tasks.iter().filter(|it| {
-            it.is_active()
-                && it.task.template == service.spec.template.id
-                && it.vm.meta.created >= rollout.index
-                && !rollout.failed.contains(&it.task.slot)
-        });
-        let failed: Vec<_> = new.filter(|it| it.fails(self.fleet, policy, self.now)).collect();
-        let Some(first) = failed.first() else { return false };
-        let count = (rollout.failed.len() + failed.len()) as u64;
-        let allowed = u64::from(policy.max_failure_ratio.0) * u64::from(service.spec.replicas);
-        let problem = task_problem(self.fleet, first.vm).unwrap_or_default();
-        let reason = format!("task {} failed: {problem}", first.vm.name);
-        self.plan.steps = match policy.on_failure {
-            FailureAction::RollBack if count * 1000 > allowed && !rollout.state.is_rollback() => {
-                vec![ServiceStep::RollBack { reason }]
-            }
-            FailureAction::Pause | FailureAction::RollBack if count * 1000 > allowed => {
-                vec![ServiceStep::Pause { reason }]
-            }
-            FailureAction::Pause | FailureAction::RollBack | FailureAction::Continue => {
-                failed.iter().map(|it| ServiceStep::Fail { slot: it.task.slot }).collect()
-            }
-        };
-        true
     }
 
     /// Plans one of the slots that the spec requires.
@@ -187,8 +215,11 @@ impl<'a> Planner<'a> {
         }
         match (slot.current, &slot.old[..]) {
             (None, []) => {
-                self.in_flight += 1;
-                self.unfinished += 1;
+                if !self.stuck.contains(&slot.number) {
+                    self.in_flight += 1;
+                    self.unfinished += 1;
+                    self.emptied.insert(slot.number);
+                }
                 if !slot.is_stopping || self.policy.order == UpdateOrder::StartFirst {
                     self.add_first(slot.number);
                 }
@@ -203,24 +234,21 @@ impl<'a> Planner<'a> {
                 self.follow_new(current);
                 let is_proven = self.has_been_ready(current.task, self.policy.monitor_ms)
                     && self.fleet.is_ready(current.vm);
-                // After a change of the order, the new task may wait for the old task's resources.
                 let is_in_the_way = self.policy.order == UpdateOrder::StopFirst
                     && !self.is_paused
                     && current.task.ready_at.is_none()
                     && !current.vm.has_ended();
-                if is_proven || is_in_the_way || old.vm.has_ended() {
+                if is_proven || old.vm.has_ended() {
                     self.retire(old.vm);
+                } else if is_in_the_way {
+                    self.in_the_way.push(*old);
                 }
             }
             (None, [old]) => {
                 self.unfinished += 1;
-                if !old.vm.has_ended() {
-                    self.outdated.push(*old);
-                } else if self.is_paused && self.service.template(old.task.template).is_some() {
-                    self.replace(*old);
-                } else {
-                    self.in_flight += 1;
-                    self.retire(old.vm);
+                match old.vm.has_ended() {
+                    true => self.ended.push(*old),
+                    false => self.outdated.push(*old),
                 }
             }
             // A third template has arrived during a start-first update. Keep the task that serves,
@@ -236,14 +264,38 @@ impl<'a> Planner<'a> {
 
     /// Follows a task of the current template.
     fn follow_new(&mut self, new: TaskVm<'a>) {
-        let is_final = new.vm.has_ended() && !self.replace(new);
-        let rollout = self.service.rollout.as_ref();
-        if is_final || rollout.is_some_and(|rollout| rollout.failed.contains(&new.task.slot)) {
+        if new.vm.has_ended() && !self.replace(new) {
+            return self.follow_final(new);
+        }
+        let (slot, UpdatePolicy { delay_ms, monitor_ms, .. }) = (new.task.slot, *self.policy);
+        let is_proven = !new.fails(self.fleet, self.policy, self.now)
+            && self.has_been_ready(new.task, monitor_ms);
+        self.has_proof |= is_proven && self.fleet.is_ready(new.vm);
+        if self.stuck.contains(&slot) {
             return;
         }
-        let UpdatePolicy { delay_ms, monitor_ms, .. } = *self.policy;
-        self.unfinished += u32::from(!self.has_been_ready(new.task, monitor_ms));
-        self.in_flight += u32::from(!self.has_been_ready(new.task, monitor_ms.max(delay_ms)));
+        if new.vm.state.charged().is_none() {
+            self.emptied.insert(slot);
+        }
+        if self.service.rollout.as_ref().is_none_or(|rollout| !rollout.failed.contains(&slot)) {
+            self.unfinished += u32::from(!is_proven);
+            self.in_flight += u32::from(!(is_proven && self.has_been_ready(new.task, delay_ms)));
+        }
+    }
+
+    /// Follows a task of the current template that its restart policy leaves down. A rollback or a
+    /// resumed update tries such a slot again.
+    fn follow_final(&mut self, ended: TaskVm<'a>) {
+        let rollout = self.service.rollout.as_ref().filter(|it| it.state.is_running());
+        if ended.has_succeeded(&self.service.spec.template.restart) {
+            self.has_proof = true;
+        } else if rollout.is_some_and(|it| ended.vm.meta.created < it.index) {
+            self.unfinished += 1;
+            self.in_flight += 1;
+            self.retire(ended.vm);
+        } else {
+            self.given_up += 1;
+        }
     }
 
     /// Replaces an ended task when its restart delay has passed. Returns false if it stays down.
@@ -255,37 +307,13 @@ impl<'a> Planner<'a> {
         if !self.has_passed(due) {
             return true;
         }
-        if self.service.problem.is_some() {
+        if cannot_create(self.service) {
             // The ended task may hold the quota that its successor lacks.
             self.plan.steps.push(ServiceStep::Remove(ended.vm.id));
         } else {
             self.add(ended.task.slot, ended.task.template, attempt);
         }
         true
-    }
-
-    /// Begins the update of as many slots as the policy allows. Tasks that do not serve come first.
-    /// Tasks on unresponsive hosts come last, because their stop has to wait for the host.
-    fn begin_updates(&mut self) {
-        let mut free = self.policy.batch(self.service.spec.replicas).saturating_sub(self.in_flight);
-        if self.is_paused || free == 0 {
-            return;
-        }
-        let (mut outdated, fleet) = (std::mem::take(&mut self.outdated), self.fleet);
-        outdated.sort_by_cached_key(|old| (old.vm.is_serving(), !fleet.is_ready(old.vm)));
-        let mut is_at_minimum = false;
-        for old in outdated {
-            if self.policy.order == UpdateOrder::StartFirst && old.vm.is_serving() {
-                self.add_first(old.task.slot);
-            } else if is_at_minimum && fleet.is_ready(old.vm) || !self.retire(old.vm) {
-                is_at_minimum = true;
-                continue;
-            }
-            free -= 1;
-            if free == 0 {
-                break;
-            }
-        }
     }
 
     /// Adds a slot's first task of the current template, unless too many tasks wait for a host.
@@ -300,16 +328,23 @@ impl<'a> Planner<'a> {
         self.plan.add.push(Vacancy { slot, template, attempt });
     }
 
-    /// Retires a task. Returns false instead if that would leave too few ready replicas.
-    fn retire(&mut self, vm: &ContainerVm) -> bool {
-        if let Some((_, floor)) = self.fleet.retirement_floor(vm) {
-            if self.ready <= floor {
-                return false;
-            }
-            self.ready -= 1;
+    /// Retires a task, unless that would leave too few ready replicas.
+    fn retire(&mut self, vm: &ContainerVm) {
+        let mut ready = self.ready;
+        if self.take_spare(vm, &mut ready) {
+            self.ready = ready;
+            self.plan.steps.push(ServiceStep::Retire(vm.id));
         }
-        self.plan.steps.push(ServiceStep::Retire(vm.id));
-        true
+    }
+
+    /// Whether a service with `ready` replicas can spare the task. If so, updates that number.
+    fn take_spare(&self, vm: &ContainerVm, ready: &mut u32) -> bool {
+        let Some((_, floor)) = self.fleet.retirement_floor(vm, self.stuck.len() as u32) else {
+            return true;
+        };
+        let is_spare = *ready > floor;
+        *ready -= u32::from(is_spare);
+        is_spare
     }
 
     fn has_been_ready(&mut self, task: &Task, ms: u64) -> bool {

@@ -33,9 +33,14 @@ impl<'a> Slot<'a> {
 
 /// Returns the slots that the spec requires, and then the surplus slots that have tasks. `tasks` is
 /// ordered by slot.
-pub(super) fn slots_of<'a>(service: &Service, tasks: &[TaskVm<'a>]) -> Vec<Slot<'a>> {
+pub(super) fn slots_of<'a>(
+    fleet: &Fleet,
+    service: &Service,
+    tasks: &[TaskVm<'a>],
+) -> Vec<Slot<'a>> {
     let empty = |number| Slot { number, ..Slot::default() };
-    let mut slots: Vec<Slot<'a>> = (1..=service.spec.replicas).map(empty).collect();
+    let required = fleet.slots(service);
+    let mut slots: Vec<Slot<'a>> = required.iter().map(empty).collect();
     for members in tasks.chunk_by(|one, other| one.task.slot == other.task.slot) {
         let mut slot = empty(members[0].task.slot);
         for member in members {
@@ -47,9 +52,9 @@ pub(super) fn slots_of<'a>(service: &Service, tasks: &[TaskVm<'a>]) -> Vec<Slot<
                 slot.old.push(*member);
             }
         }
-        match (1..=service.spec.replicas).contains(&slot.number) {
-            true => slots[members[0].task.slot as usize - 1] = slot,
-            false => slots.push(slot),
+        match required.position(slot.number) {
+            Some(position) => slots[position] = slot,
+            None => slots.push(slot),
         }
     }
     slots
@@ -93,6 +98,11 @@ impl<'a> TaskVm<'a> {
         !self.is_host_casualty(fleet) && self.task.ready_at.is_none_or(is_early)
     }
 
+    /// Whether the task has done its work, and its policy expects no other.
+    pub fn has_succeeded(&self, policy: &TaskRestart) -> bool {
+        self.vm.has_ended() && !self.vm.has_failed() && policy.condition != RestartCondition::Always
+    }
+
     /// Returns the time at which the ended task is replaced, and its successor's attempt. Returns
     /// `None` if the slot stays down.
     pub fn restart(&self, fleet: &Fleet, policy: &TaskRestart) -> Option<(Timestamp, u32)> {
@@ -100,9 +110,16 @@ impl<'a> TaskVm<'a> {
         if fleet.is_frozen(self.vm.id) {
             return Some((Timestamp(0), self.task.attempt));
         }
-        let lasted = started_at.map_or(0, |started| finished_at.0.saturating_sub(started.0));
-        let is_steady = policy.window_ms.is_some_and(|window| lasted >= window);
-        let attempt = if is_steady { 0 } else { self.task.attempt };
+        let is_within = |at: &Timestamp, window| {
+            finished_at.0.checked_sub(at.0).is_some_and(|ago| ago < window)
+        };
+        let attempt = match (policy.window_ms, self.vm.extension.slot_restarts()) {
+            (Some(window), Some(times)) => {
+                times.iter().filter(|at| is_within(at, window)).count() as u32
+            }
+            (Some(window), None) if started_at.is_some_and(|at| !is_within(&at, window)) => 0,
+            _ => self.task.attempt,
+        };
         let is_wanted = match policy.condition {
             RestartCondition::Never => false,
             RestartCondition::OnFailure => self.vm.has_failed(),

@@ -2,8 +2,12 @@
 
 use super::slot::{Slot, TaskVm, slots_of};
 use crate::fleet::Fleet;
+use berth_model::placement::explanation::Relaxation;
+use berth_model::placement::rule::Term;
 use berth_model::service::{Service, TaskPhase, UpdateOrder};
-use berth_model::{ContainerVm, Explanation, Health, HostState, Timestamp, VmState};
+use berth_model::{
+    ContainerVm, EndpointId, Explanation, Health, HostState, RuleKind, Timestamp, VmState,
+};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceStatus {
@@ -28,7 +32,7 @@ const STALLED_MS: u64 = 300_000;
 
 pub fn status(fleet: &Fleet, service: &Service) -> ServiceStatus {
     let tasks: Vec<TaskVm<'_>> = fleet.tasks_of(service.id).filter_map(TaskVm::of).collect();
-    let (slots, replicas) = (slots_of(service, &tasks), service.spec.replicas);
+    let (slots, replicas) = (slots_of(fleet, service, &tasks), service.spec.replicas);
     let is_done = |slot: &&Slot<'_>| slot.current.is_some_and(|it| fleet.is_ready(it.vm));
     let required = &slots[..replicas as usize];
     let up_to_date = required.iter().filter(is_done).count() as u32;
@@ -97,7 +101,7 @@ fn problem(
                 && it.task.template == failed.task.template
                 && !fleet.is_ready(it.vm)
         };
-        let slot = (failed.task.slot as usize).checked_sub(1).and_then(|at| slots.get(at));
+        let slot = fleet.slots(service).position(failed.task.slot).and_then(|at| slots.get(at));
         failed.task.phase == TaskPhase::Failed
             && slot.is_some_and(|slot| slot.active().any(is_successor))
     };
@@ -128,7 +132,7 @@ fn minimum_problem(fleet: &Fleet, service: &Service, slots: &[Slot<'_>]) -> Opti
 /// Returns the reason why a task cannot run or has ended, unless it only needs time.
 pub fn task_problem(fleet: &Fleet, vm: &ContainerVm) -> Option<String> {
     if let Some(explanation) = refusal(vm) {
-        return Some(format!("no suitable host: {explanation}"));
+        return Some(no_host(fleet, vm.endpoint(), explanation));
     }
     let host = vm.state.charged().and_then(|(host, _)| fleet.host(host));
     if let Some(host) = host.filter(|host| matches!(host.state, HostState::Silent { .. })) {
@@ -149,6 +153,31 @@ pub fn task_problem(fleet: &Fleet, vm: &ContainerVm) -> Option<String> {
         | VmState::Starting { .. }
         | VmState::Running { .. }
         | VmState::Removing { .. } => None,
+    }
+}
+
+/// Describes a refusal. A service's rule has only a number, so this adds the option behind it.
+pub(super) fn no_host(fleet: &Fleet, owner: EndpointId, explanation: &Explanation) -> String {
+    let text = format!("no suitable host: {explanation}");
+    let Some(Relaxation::WithoutRule(name)) = &explanation.relaxation else { return text };
+    let rule = fleet.rule_named(owner, name).filter(|it| fleet.service_of_rule(it.id).is_some());
+    match rule.map(|it| &it.spec.kind) {
+        Some(RuleKind::Hosts { within, not }) => {
+            let labels = within.labels.terms.iter().filter_map(|term| {
+                let Term::In(label, values) = term else { return None };
+                Some((format!("node.labels.{label}"), values))
+            });
+            let fixed =
+                [("node.hostname", &within.names), ("node.labels.berth.cluster", &within.clusters)];
+            let mut all = labels.chain(fixed.map(|(key, values)| (key.to_owned(), values)));
+            let sign = if *not { "!=" } else { "==" };
+            all.find_map(|(key, values)| {
+                Some(format!("{text} (the constraint {key}{sign}{})", values.first()?))
+            })
+            .unwrap_or(text)
+        }
+        Some(RuleKind::AtMost { count, .. }) => format!("{text} (--replicas-max-per-node {count})"),
+        Some(_) | None => text,
     }
 }
 

@@ -22,8 +22,8 @@ pub fn check_growth<'a>(
     let running = fleet
         .tasks_of(service.id)
         .filter(|vm| vm.state.charged().is_some() && !vm.state.is_stopping());
-    let (mut smaller, surplus): (Vec<_>, Vec<_>) =
-        running.partition(|vm| vm.task().is_some_and(|it| it.slot <= spec.replicas));
+    let mut smaller = Vec::from_iter(running);
+    let surplus = smaller.split_off(smaller.len().min(spec.replicas as usize));
     smaller.retain(|vm| {
         let kept = vm.task().and_then(|it| fleet.claim_of_slot(it));
         !kept.unwrap_or(&Admitted::of(&vm.spec.demand)).covers(&task.demand)

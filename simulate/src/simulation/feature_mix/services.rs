@@ -9,7 +9,7 @@ use berth_model::{
     Extension, Fact, Health, Rejection, RequestId, ServiceId, Timestamp,
 };
 use berth_scheduler_core::fleet::Fleet;
-use berth_scheduler_core::services::{ServicePlan, plan};
+use berth_scheduler_core::services::{ServicePlan, plan, plan_with_sample};
 use std::sync::Arc;
 
 /// The number of services that the clients keep in the cell.
@@ -58,7 +58,11 @@ pub fn control(cell: &mut Cell) -> Result<(), Violation> {
         }
     }
     for id in cell.fleet.services_with_work() {
-        let plan = plan(&cell.fleet, id, Timestamp(cell.now));
+        let mut plan = plan(&cell.fleet, id, Timestamp(cell.now));
+        if let Some(service) = cell.fleet.service(id).filter(|_| plan.needs_sample) {
+            let sample = &cell.services.specs[service.spec.template.id as usize];
+            plan = plan_with_sample(&cell.fleet, id, Timestamp(cell.now), Ok(sample));
+        }
         if !plan.steps.is_empty() {
             let answer = cell.apply(advance(id, &plan, plan.steps.clone()))?;
             if answer != Ok(Change::ServiceAdvanced { refused: None }) {
@@ -66,6 +70,7 @@ pub fn control(cell: &mut Cell) -> Result<(), Violation> {
             }
         }
         let problem = place(cell, id, &plan)?.map(|rejection| rejection.to_string());
+        let problem = problem.or_else(|| plan.problem.clone());
         let service = cell.fleet.service(id).filter(|it| it.version() == plan.version);
         if service.is_some_and(|service| service.problem != problem) {
             let report = advance(id, &plan, vec![ServiceStep::Report(problem)]);

@@ -32,7 +32,7 @@ use super::Invalid;
 use super::image::reference::{self, Reference};
 use super::network::Listed;
 use berth_model::secret::Secret;
-use berth_model::service::{ServiceSpec, Template};
+use berth_model::service::{DEADLINE_LABEL, ServiceSpec, Template};
 use berth_model::{Bytes, Host, ImageId};
 use request::ServiceRequest;
 use serde_json::{Value, json};
@@ -73,6 +73,7 @@ impl Draft {
         let image = canonical_image(&task.container_spec.image)?;
         let secrets = secrets::resolve(&mut task.container_spec, &objects.secrets)?;
         let mut container = container::create_body(task, &mut warnings)?;
+        placeholders::prepare(&mut container, &request.labels)?;
         let attached = networks::resolve(&mut task.networks, &objects.networks)?;
         let networks =
             networks::attach(attached, !ports.is_empty(), &mut container, &mut warnings)?;
@@ -118,6 +119,11 @@ impl Draft {
             has_virtual_ip: ports::has_virtual_ip(request.endpoint_spec.as_ref())?,
             document: request.document().to_string(),
         };
+        if spec.deadline_ms().is_none() {
+            return Err(Invalid::bad(format!(
+                "invalid {DEADLINE_LABEL}; write a number with the unit s, m or h, or 0 for no deadline"
+            )));
+        }
         Ok(Draft { spec, warnings, container, description: description.to_string() })
     }
 

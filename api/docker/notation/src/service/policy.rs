@@ -4,7 +4,8 @@ use super::request::{Mode, RestartPolicy, UpdateConfig};
 use crate::{Invalid, time};
 use berth_model::Permille;
 use berth_model::service::{
-    FailureAction, RestartCondition, ServiceSpec, TaskRestart, UpdateOrder, UpdatePolicy,
+    DEADLINE_LABEL, FailureAction, RestartCondition, ServiceSpec, TaskRestart, UpdateOrder,
+    UpdatePolicy,
 };
 use std::collections::BTreeMap;
 
@@ -42,10 +43,10 @@ pub fn drain_ms(labels: &Labels) -> Result<u64, Invalid> {
 
 pub fn warn_of_labels(labels: &Labels, warnings: &mut Vec<String>) {
     for label in labels.keys().filter(|label| label.starts_with("berth.")) {
-        if label != MIN_READY_LABEL && label != DRAIN_LABEL {
+        if ![MIN_READY_LABEL, DRAIN_LABEL, DEADLINE_LABEL].contains(&label.as_str()) {
             warnings.push(format!(
-                "label {label:?} has no effect on a service, which reads {MIN_READY_LABEL} and \
-                 {DRAIN_LABEL}; set a label of its tasks with --container-label"
+                "label {label:?} has no effect on a service, which reads {MIN_READY_LABEL}, \
+                 {DRAIN_LABEL} and {DEADLINE_LABEL}; set a label of its tasks with --container-label"
             ));
         }
     }

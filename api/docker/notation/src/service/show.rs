@@ -60,20 +60,21 @@ fn endpoint(fleet: &Fleet, service: &Service, spec: &Value) -> Value {
     if spec.is_object() {
         endpoint["Spec"] = spec.clone();
     }
-    let ports = service.ports.iter().enumerate().map(|(position, port)| {
-        let mut shown = json!({
-            "Protocol": port.protocol.to_string(),
-            "TargetPort": port.port,
-            "PublishedPort": port.taken,
-            "PublishMode": "ingress",
-        });
-        for field in ["Name", "PublishMode"] {
-            if let Some(value) = spec["Ports"][position].get(field) {
-                shown[field] = value.clone();
+    let ports =
+        service.ports.iter().take(service.spec.ports.len()).enumerate().map(|(position, port)| {
+            let mut shown = json!({
+                "Protocol": port.protocol.to_string(),
+                "TargetPort": port.port,
+                "PublishedPort": port.taken,
+                "PublishMode": "ingress",
+            });
+            for field in ["Name", "PublishMode"] {
+                if let Some(value) = spec["Ports"][position].get(field) {
+                    shown[field] = value.clone();
+                }
             }
-        }
-        shown
-    });
+            shown
+        });
     let addresses = service.addresses.iter().filter_map(|(id, address)| {
         let address = format!("{address}/{}", fleet.network(*id)?.subnet.prefix);
         Some(json!({"NetworkID": id, "Addr": address}))
@@ -99,7 +100,8 @@ fn update_status(fleet: &Fleet, service: &Service, rollout: &Rollout) -> Value {
     if !rollout.reason.is_empty() {
         message = format!("{message}: {}", rollout.reason);
     }
-    if rollout.state.is_running()
+    let is_short = fleet.ready_replicas(service.id) < service.spec.replicas;
+    if (rollout.state.is_running() || is_short && !rollout.state.is_paused())
         && let Some(problem) = services::status(fleet, service).problem
     {
         message = format!("{message}; {problem}");

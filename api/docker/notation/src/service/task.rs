@@ -130,7 +130,7 @@ pub fn missing<'a>(fleet: &Fleet, service: &'a Service) -> Vec<ListedTask<'a>> {
         filled.insert(task.slot);
         updated.extend((task.template == template).then_some(task.slot));
     }
-    let slots = || 1..=service.spec.replicas;
+    let slots = || fleet.slots(service).iter();
     let mut vacant: Vec<u32> =
         slots().filter(|it| !filled.contains(it)).take(MISSING_MAX).collect();
     if vacant.is_empty() {

@@ -8,7 +8,7 @@ use crate::volumes::owners::VolumeOwners;
 use crate::{Context, OperationError, View};
 use berth_docker_notation::volume::bind;
 use berth_model::files::{StoreRequest, is_within, overlap};
-use berth_model::service::Service;
+use berth_model::service::{Service, Slots};
 use berth_model::{CommandBody, Epoch, Volume, VolumeState};
 use std::collections::BTreeSet;
 
@@ -50,7 +50,8 @@ fn sources_of(view: &View, service: &Service) -> Result<BTreeSet<String>, Operat
         let template = TaskTemplate::decode(&spec.template)?;
         let names = |slot| sample_task(service.id, &spec.name, slot, 0);
         let (_, is_specific) = template.task(names(1))?;
-        for slot in 1..=if is_specific { spec.replicas.max(1) } else { 1 } {
+        let count = if is_specific { spec.replicas.max(1) } else { 1 };
+        for slot in (Slots { count, ..view.fleet.slots(service) }).iter() {
             of_slots.push(template.mounts(names(slot))?);
         }
     }

@@ -124,3 +124,20 @@ fn trust_levels_treat_virtual_ip_as_peer_and_published_port_as_outside() {
         assert_eq!(leaves, row.peer_at_port, "{row:?}");
     }
 }
+
+#[test]
+fn published_port_leads_to_the_port_of_each_backends_template() {
+    let ((old, of_old), new) = (backend(6, 2), backend(7, 2).0);
+    let (entry, dropped) = (SERVICE.of_template(1), HostPort { port: 9090, ..PORT });
+    let mut services = directory([backend(6, 2), backend(7, 2)]);
+    services
+        .frontends
+        .insert(entry, Frontend { ports: vec![(PORT, 79), (dropped, 90)], ..Frontend::default() });
+    services.backends.insert((entry, old), of_old);
+    let fabric = with_services(NetworkState::default(), services);
+    for (published, ports) in [(PORT, [Some(79), Some(80)]), (dropped, [Some(90), None])] {
+        let target = fabric.services().port(&published).unwrap();
+        assert_eq!(target.service, SERVICE);
+        assert_eq!([old, new].map(|task| fabric.services().port_of(&target, task)), ports);
+    }
+}

@@ -12,8 +12,12 @@ use std::io::ErrorKind;
 
 const SERVICE: ServiceId = ServiceId::from_bytes([5; 32]);
 const VIRTUAL_IP: Ipv4Addr = Ipv4Addr::new(172, 18, 0, 100);
-const TARGET: ServiceTarget =
-    ServiceTarget { service: SERVICE, virtual_ip: Some((NETWORK, VIRTUAL_IP)), port: 80 };
+const TARGET: ServiceTarget = ServiceTarget {
+    service: SERVICE,
+    virtual_ip: Some((NETWORK, VIRTUAL_IP)),
+    port: 80,
+    published: None,
+};
 /// Backends from this number on are suspect.
 const SUSPECT: u8 = 90;
 
@@ -283,7 +287,8 @@ async fn source_port_of_open_connection_is_not_taken_over_by_another_host() {
 
 #[test]
 fn virtual_ip_is_open_to_peers_and_published_port_to_guests_with_outside_access() {
-    let through_port = ServiceTarget { virtual_ip: None, ..TARGET };
+    let port = HostPort { protocol: Protocol::Tcp, port: 8080, address: Ipv4Addr::UNSPECIFIED };
+    let through_port = ServiceTarget { virtual_ip: None, published: Some(port), ..TARGET };
     for (trust, internal, reaches_peers, reaches_port) in [
         (Trust::Open, false, true, true),
         (Trust::Open, true, true, false),
@@ -295,7 +300,6 @@ fn virtual_ip_is_open_to_peers_and_published_port_to_guests_with_outside_access(
         let mut state = with_service(state(), &[10]);
         let network = state.directory.networks.get_mut(&NETWORK).unwrap();
         (network.trust, network.internal) = (trust, internal);
-        let port = HostPort { protocol: Protocol::Tcp, port: 8080, address: Ipv4Addr::UNSPECIFIED };
         let frontends = &mut Arc::make_mut(&mut state.services).frontends;
         frontends.get_mut(&SERVICE).unwrap().ports.push((port, 80));
         let rules = GatewayRules::new(&Fabric::new(Arc::new(state), Some(host(1))), false);

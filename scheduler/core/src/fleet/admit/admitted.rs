@@ -9,7 +9,7 @@ use crate::fleet::{ApplyContext, Fleet};
 use berth_model::Admission;
 use berth_model::availability::HaPolicy;
 use berth_model::protection::Admitted;
-use berth_model::service::{RestartCondition, RolloutState, Service, Task};
+use berth_model::service::{RestartCondition, RolloutState, Service, Slots, Task};
 use berth_model::{
     ContainerId, ContainerVm, Host, Record, ServiceId, Setting, SettingKind, VmState,
 };
@@ -128,7 +128,7 @@ impl Fleet {
         let cluster =
             left.state.charged().and_then(|(host, _)| self.cluster(self.host(host)?.cluster));
         let is_refilled = |it: &Service| {
-            task.slot <= it.spec.replicas
+            self.slots(it).contains(task.slot)
                 && (left.state.is_stopping()
                     || it.spec.template.restart.condition != RestartCondition::Never)
         };
@@ -138,9 +138,11 @@ impl Fleet {
             && self.tasks_in_slot(task.service, task.slot).all(|it| it.state.charged().is_none())
     }
 
-    /// Makes the slots above `replicas` new demand again.
-    pub(in crate::fleet) fn limit_admitted_slots(&mut self, service: ServiceId, replicas: u32) {
-        self.change_slots(service, |all| all.retain(|slot, _| *slot <= replicas));
+    /// Makes the slots that a service has given up new demand again.
+    pub(in crate::fleet) fn limit_admitted_slots(&mut self, service: &Service) {
+        let settings = self.extension(&Record::Service(service.id)).clone();
+        let slots = Slots { count: service.spec.replicas, skipped: settings.skipped_slots() };
+        self.change_slots(service.id, |all| all.retain(|slot, _| slots.contains(*slot)));
     }
 
     /// Ends the claims that were kept for a rollback.

@@ -64,7 +64,8 @@ impl Fleet {
                 return Err(Rejection::NoSuchVolume(volume));
             }
         }
-        self.admit_container(at, new, extension)
+        let id = new.id;
+        self.admit_container(at, new, extension).inspect(|_| self.follow_addresses(id))
     }
 
     pub(super) fn admit_container(

@@ -11,7 +11,8 @@
 //! stored. On a network that keeps all addresses, every address is held like an allocated address.
 //!
 //! Guarantees: no address is held twice on one network (checked by `invariants`), and a requested
-//! address is never allocated. Allocation picks the lowest free address, so that replicas agree.
+//! address is never allocated. Allocation picks the lowest free address. Once a network has had a
+//! service, it picks the next in sequence, because proxies still send requests to a removed task.
 //!
 //! Does not: notify switches. They learn only about running container VMs; see `neighbours`.
 
@@ -19,7 +20,9 @@ use crate::fleet::Fleet;
 use crate::fleet::container::docker_events::is_reported_destroyed;
 use crate::fleet::indexes::Indexes;
 use berth_model::network::{KeptAddresses, mac_of};
-use berth_model::{ContainerId, ContainerVm, Network, NetworkId, Nic, Rejection, VmState};
+use berth_model::{
+    ContainerId, ContainerVm, Network, NetworkId, Nic, Record, Rejection, Setting, VmState,
+};
 use berth_wire::planted::{self, Bug};
 use std::fmt;
 use std::net::Ipv4Addr;
@@ -107,22 +110,57 @@ impl Indexes {
     }
 
     /// Allocates the lowest address in the network's range that is neither held nor requested.
-    pub fn allocate_address(&mut self, network: &Network) -> Option<Ipv4Addr> {
+    fn allocate_lowest(&mut self, network: &Network) -> Option<Ipv4Addr> {
+        let allocated = self.first_free_address(network, 0);
+        self.free
+            .insert(network.id, allocated.map_or(network.range.addresses().end() + 1, u32::from));
+        allocated
+    }
+
+    fn first_free_address(&self, network: &Network, from: u32) -> Option<Ipv4Addr> {
         let (first, last) = network.range.addresses().into_inner();
-        let from = self.free.get(&network.id).map_or(first, |free| first.max(*free));
-        let is_free = |address: &Ipv4Addr| {
+        let from = self.free.get(&network.id).map_or(from, |free| from.max(*free)).max(first);
+        (from..=last).map(Ipv4Addr::from).find(|address| {
             let leases = [AddressLease::Address(*address), AddressLease::Mac(mac_of(*address))];
             *address != network.gateway
                 && !network.reserved.values().any(|reserved| reserved == address)
                 && leases.iter().all(|lease| self.claimants(network.id, *lease).next().is_none())
-        };
-        let allocated = (from..=last).map(Ipv4Addr::from).find(is_free);
-        self.free.insert(network.id, allocated.map_or(last + 1, u32::from));
-        allocated
+        })
     }
 }
 
 impl Fleet {
+    pub(in crate::fleet) fn allocate_address(&mut self, network: &Network) -> Option<Ipv4Addr> {
+        let last = self.extension(&Record::Network(network.id)).last_address();
+        let next = |it| self.indexes.first_free_address(network, u32::from(it).checked_add(1)?);
+        last.and_then(next).or_else(|| self.indexes.allocate_lowest(network))
+    }
+
+    /// Makes the network allocate in sequence, after `address`.
+    pub(in crate::fleet) fn continue_after(&mut self, network: NetworkId, address: Ipv4Addr) {
+        if self.has_safeguards() {
+            self.change_extension(self.at_present(), Record::Network(network), |it| {
+                it.set(Setting::LastAddress(address))
+            });
+        }
+    }
+
+    /// Advances the sequences of a new container VM's networks.
+    pub(in crate::fleet) fn follow_addresses(&mut self, id: ContainerId) {
+        let Some(vm) = self.containers.get(&id).cloned() else { return };
+        for nic in nics(&vm).filter(|it| !it.fixed && !it.address.is_unspecified()) {
+            let last = self.extension(&Record::Network(nic.network)).last_address();
+            if vm.task().is_some() || last.is_some() {
+                self.continue_after(nic.network, nic.address);
+            }
+        }
+    }
+
+    pub(crate) fn is_on_full_network(&self, vm: &ContainerVm) -> bool {
+        let mut networks = nics(vm).filter_map(|nic| self.network(nic.network));
+        networks.any(|it| self.indexes.first_free_address(it, 0).is_none())
+    }
+
     /// All container VMs with a NIC on the network, including stopped VMs.
     pub fn network_users(&self, id: NetworkId) -> impl Iterator<Item = &ContainerVm> {
         let bounds =

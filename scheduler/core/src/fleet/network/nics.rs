@@ -281,7 +281,7 @@ impl Fleet {
         } else if is_dhcp {
             Ipv4Addr::UNSPECIFIED
         } else {
-            self.indexes.allocate_address(&network).ok_or_else(|| Rejection::NetworkFull {
+            self.allocate_address(&network).ok_or_else(|| Rejection::NetworkFull {
                 network: network.name.clone(),
                 range: network.range.to_string(),
             })?

@@ -93,7 +93,7 @@ impl Fleet {
         self.forget_known_files(at);
         let task = self.container(id).and_then(ContainerVm::task).copied();
         if let Some(task) = task
-            && self.service(task.service).is_some_and(|it| !fits(it, &task))
+            && self.service(task.service).is_some_and(|it| !fits(self, it, &task))
         {
             self.put_hold(at, Record::Service(task.service), Hold::Tasks);
         }
@@ -241,7 +241,8 @@ impl Fleet {
         let tasks: Vec<&Task> =
             self.tasks_of(service.id).filter(|vm| exists(vm)).filter_map(active).collect();
         let slots: BTreeSet<u32> = tasks.iter().map(|task| task.slot).collect();
-        slots.len() == service.spec.replicas as usize && tasks.iter().all(|it| fits(service, it))
+        slots.len() == service.spec.replicas as usize
+            && tasks.iter().all(|it| fits(self, service, it))
     }
 
     /// Ends the hold of a service whose updated spec replaces no running task. If none runs, only another
@@ -258,7 +259,7 @@ impl Fleet {
         };
         let is_scaled = service.spec.replicas != before.replicas;
         let is_wanted = |task: &&Task| {
-            fits(service, task) || is_scaled && task.template == service.spec.template.id
+            fits(self, service, task) || is_scaled && task.template == service.spec.template.id
         };
         let running: Vec<&Task> =
             self.tasks_of(id).filter(|vm| is_reported(vm)).filter_map(active).collect();
@@ -288,6 +289,6 @@ fn active(vm: &ContainerVm) -> Option<&Task> {
     vm.task().filter(|task| task.phase == TaskPhase::Active)
 }
 
-fn fits(service: &Service, task: &Task) -> bool {
-    task.template == service.spec.template.id && task.slot <= service.spec.replicas
+fn fits(fleet: &Fleet, service: &Service, task: &Task) -> bool {
+    task.template == service.spec.template.id && fleet.slots(service).contains(task.slot)
 }

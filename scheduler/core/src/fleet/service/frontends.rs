@@ -28,7 +28,7 @@ impl Fleet {
         self.service(ServiceId::from_bytes(*holder.as_bytes()))
     }
 
-    /// Returns the services whose template names the network.
+    /// Returns the services whose template names the network, or whose old tasks have a name on it.
     pub fn services_on(&self, network: NetworkId) -> impl Iterator<Item = &Service> {
         self.indexes.services.on_network(network).filter_map(|id| self.service(id))
     }
@@ -46,9 +46,12 @@ impl Fleet {
                 network.ok_or_else(|| Rejection::NoSuchNetwork(attached.network.to_string()))?;
             if service.spec.has_virtual_ip && has_names(&network) {
                 let kept = service.addresses.get(&network.id).copied();
-                let address = kept.or_else(|| self.indexes.allocate_address(&network));
+                let address = kept.or_else(|| self.allocate_address(&network));
                 let (name, range) = (network.name.clone(), network.range.to_string());
                 let address = address.ok_or(Rejection::NetworkFull { network: name, range })?;
+                if kept.is_none() {
+                    self.continue_after(network.id, address);
+                }
                 addresses.insert(network.id, address);
             }
         }
@@ -77,11 +80,8 @@ impl Fleet {
         Ok(())
     }
 
-    pub(super) fn announce_service(&mut self, service: &Service) {
-        for (network, address) in &service.addresses {
-            let lease = AddressLease::Address(*address);
-            self.indexes.leases.insert((*network, lease, holder_of(service.id)));
-        }
+    /// Returns the names and ports of the service's current spec.
+    pub(super) fn frontend_of(&self, service: &Service) -> Frontend {
         let named = service.spec.template.networks.iter();
         let named = named.filter(|attached| self.network(attached.network).is_some_and(has_names));
         let addresses = named.map(|attached| {
@@ -92,9 +92,24 @@ impl Fleet {
                 names: names.map(|name| name.to_lowercase()).collect(),
             }
         });
-        let ports = service.ports.iter().map(|port| (host_port(port), port.port)).collect();
-        let frontend = Frontend { addresses: addresses.collect(), ports, alone: false };
-        if frontend != Frontend::default() {
+        let ports = service.ports.iter().take(service.spec.ports.len());
+        let ports = ports.map(|port| (host_port(port), port.port)).collect();
+        Frontend { addresses: addresses.collect(), ports, alone: false }
+    }
+
+    pub(super) fn announce_service(&mut self, service: &Service) {
+        for (network, address) in &service.addresses {
+            let lease = AddressLease::Address(*address);
+            self.indexes.leases.insert((*network, lease, holder_of(service.id)));
+        }
+        let mut frontend = self.frontend_of(service);
+        for (template, old) in self.old_frontends(service.id).cloned().unwrap_or_default() {
+            let own = super::old_frontends::merge(service, &mut frontend, &old);
+            self.indexes.services.frontends.insert(service.id.of_template(template), Arc::new(own));
+        }
+        let networks = frontend.addresses.iter().map(|it| (it.network, service.id));
+        self.indexes.services.by_network.extend(networks);
+        if frontend != Frontend::default() || !service.ports.is_empty() {
             self.indexes.services.frontends.insert(service.id, Arc::new(frontend));
         }
         self.republish_service(service.id);
@@ -109,8 +124,13 @@ impl Fleet {
             self.indexes.put_port(host_port(port), None);
             self.indexes.port_freed(port.taken);
         }
-        self.indexes.services.frontends.remove(&service.id);
-        self.indexes.services.ingress.remove(&service.id);
+        let index = &mut self.indexes.services;
+        for id in index.entries_of(service.id) {
+            for presence in index.frontends.remove(&id).iter().flat_map(|it| &it.addresses) {
+                index.by_network.remove(&(presence.network, id));
+            }
+            index.ingress.remove(&id);
+        }
     }
 
     /// Indexes the published ports of a service, with the clusters that serve them.
@@ -125,7 +145,9 @@ impl Fleet {
         for port in &service.ports {
             self.indexes.hold_port(host_port(port), holder_of(id), served_by.clone());
         }
-        self.indexes.services.ingress.insert(id, served_by);
+        for entry in self.indexes.services.entries_of(id) {
+            self.indexes.services.ingress.insert(entry, served_by.clone());
+        }
     }
 
     /// Indexes all published ports of services again, after the serving clusters may have changed.

@@ -51,6 +51,11 @@ impl ServiceIndex {
         self.by_network.range(first..=last).map(|(_, service)| *service)
     }
 
+    /// Returns the IDs under which the directory has a service and its earlier templates.
+    pub(super) fn entries_of(&self, id: ServiceId) -> Vec<ServiceId> {
+        self.frontends.range(id.of_templates()).map(|(it, _)| *it).chain([id]).collect()
+    }
+
     /// Sets or removes a task. Returns whether its service entered or left a cluster.
     fn put_member(&mut self, id: ServiceId, key: (u32, ContainerId), new: Option<Member>) -> bool {
         let old = self.tasks.get(&id).and_then(|tasks| tasks.members.get(&key)).copied();
@@ -135,6 +140,14 @@ impl Fleet {
         let (is_ready, cluster) = (self.is_ready(vm), host.map(|host| host.cluster));
         let member = Member { is_ready, cluster, drains_until: task.drains_until };
         let backend = self.backend_of(vm, is_ready);
+        let is_old =
+            self.old_frontends(task.service).is_some_and(|it| it.contains_key(&task.template));
+        let of_template = backend.as_ref().filter(|_| is_old).cloned();
+        self.indexes.services.put_backend(
+            task.service.of_template(task.template),
+            vm.id,
+            of_template,
+        );
         self.indexes.services.put_backend(task.service, vm.id, backend);
         if self.indexes.services.put_member(task.service, (task.slot, vm.id), Some(member)) {
             self.republish_service(task.service);
@@ -143,6 +156,7 @@ impl Fleet {
 
     pub(in crate::fleet) fn unindex_task(&mut self, vm: &ContainerVm) {
         let Some(task) = vm.task() else { return };
+        self.indexes.services.put_backend(task.service.of_template(task.template), vm.id, None);
         self.indexes.services.put_backend(task.service, vm.id, None);
         if self.indexes.services.put_member(task.service, (task.slot, vm.id), None) {
             self.republish_service(task.service);

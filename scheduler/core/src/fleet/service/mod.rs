@@ -2,15 +2,21 @@
 //!
 //! `tasks` applies the controller's steps, and `readiness` protects the minimum of ready replicas.
 //! `frontends` allocates virtual IPs and ports, `rules` derives placement rules, and `index` has the
-//! derived data.
+//! derived data. `slots` chooses the slots of a scale-down, and `old_frontends` keeps the names and
+//! ports of the tasks that a rollout has not replaced yet.
 //!
 //! Does not: decide the steps; `crate::services` does.
 
+mod events;
 mod frontends;
 pub(crate) mod index;
+mod old_frontends;
 mod readiness;
 mod rules;
+mod slots;
 mod tasks;
+
+pub(crate) use readiness::Obstacle;
 
 use super::admit::invalid;
 use super::cell::bootstrap::id_taken;
@@ -22,7 +28,7 @@ use berth_model::rejection::NameKind;
 use berth_model::service::{
     Rollout, RolloutState, Service, ServiceCommand, ServiceSpec, Swarm, TaskPlacement,
 };
-use berth_model::{ContainerVm, EndpointId, ImageId, Record, Rejection, ServiceId};
+use berth_model::{ContainerVm, DockerAction, EndpointId, ImageId, Record, Rejection, ServiceId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -208,7 +214,7 @@ impl Fleet {
             let rule = "a service cannot be renamed; create a new service";
             return Err(invalid("service name", &spec.name, rule));
         }
-        let unfinished = service.state().filter(|state| state.is_running() || state.is_paused());
+        let unfinished = unfinished(&service);
         let is_new = spec.template.id != service.spec.template.id;
         service.rollout = match unfinished {
             _ if is_new => Some(new_rollout(at, RolloutState::Updating, String::new())),
@@ -229,8 +235,8 @@ impl Fleet {
         self.install_spec(at, service)
     }
 
-    /// Returns to the previous spec. `failure` is the reason for an automatic rollback, after which
-    /// the failed spec is forgotten.
+    /// Returns to the previous spec. `failure` is the reason for an automatic rollback. The spec of an
+    /// unfinished update is forgotten.
     fn roll_back(
         &mut self,
         at: ApplyContext,
@@ -242,7 +248,9 @@ impl Fleet {
             return Err(Rejection::ServiceConflict(text));
         };
         let replaced = std::mem::replace(&mut service.spec, previous);
-        service.previous = failure.is_none().then_some(replaced);
+        let is_unproven =
+            self.has_safeguards() && unfinished(&service).is_some_and(|it| !it.is_rollback());
+        service.previous = (failure.is_none() && !is_unproven).then_some(replaced);
         let reason = failure.unwrap_or_else(|| "manually requested rollback".to_owned());
         service.rollout = Some(new_rollout(at, RolloutState::RollbackStarted, reason));
         self.install_spec(at, service)
@@ -257,7 +265,11 @@ impl Fleet {
         service.meta.modified = at.index.max(service.meta.modified + u64::from(is_stored));
         (service.updated_at, service.problem) = (at.time, None);
         self.allocate_frontend(&mut service)?;
+        self.keep_old_frontends(at, &mut service);
         self.set_service_rules(at, &service)?;
+        self.choose_slots(at, &service);
+        let action = if is_stored { DockerAction::Updated } else { DockerAction::Created };
+        self.emit_service_event(at, &service, action);
         self.put_service(service);
         // A lower minimum may allow a preemption.
         self.note_opportunity(at.index);
@@ -289,6 +301,10 @@ impl Fleet {
 
     fn remove_service(&mut self, at: ApplyContext, id: ServiceId) {
         let owner = self.service(id).map_or(at.endpoint, |it| it.meta.endpoint);
+        if let Some(service) = self.services.get(&id).cloned() {
+            self.emit_service_event(at, &service, DockerAction::Removed);
+        }
+        self.set_old_frontends(at, id, BTreeMap::new());
         // The record goes first: without a frontend, no task needs to be drained.
         self.take_service(id);
         self.forget_extension(&Record::Service(id));
@@ -314,7 +330,7 @@ impl Fleet {
     }
 
     pub(super) fn put_service(&mut self, service: Service) {
-        self.limit_admitted_slots(service.id, service.spec.replicas);
+        self.limit_admitted_slots(&service);
         self.take_service(service.id);
         self.hash.add(hash::auxiliary_entry(&service));
         let service = Arc::new(service);
@@ -328,6 +344,13 @@ impl Fleet {
             self.unindex_service(&service);
         }
     }
+}
+
+/// Returns the state of a rollout that has not shown that its template runs.
+fn unfinished(service: &Service) -> Option<RolloutState> {
+    let Rollout { state, reason, .. } = service.rollout.as_ref()?;
+    let is_untried = *state == RolloutState::Completed && !reason.is_empty();
+    (state.is_running() || state.is_paused() || is_untried).then_some(*state)
 }
 
 fn new_rollout(at: ApplyContext, state: RolloutState, reason: String) -> Rollout {

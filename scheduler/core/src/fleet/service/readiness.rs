@@ -7,11 +7,24 @@
 //! Guarantees: no cold migration, preemption or rollout stops a ready task if that leaves too few
 //! ready replicas. A signal, a pause, a fence and the removal of a task or its service skip the drain.
 
+use super::tasks::is_active;
 use crate::fleet::{ApplyContext, Fleet};
 use berth_model::mobility::MigrationBlocker;
 use berth_model::service::{Service, Task};
 use berth_model::{ContainerVm, EndpointId, HostState, ServiceId, Setting, Timestamp, VmState};
 use berth_wire::planted::{self, Bug};
+use std::collections::BTreeMap;
+
+/// The reason why none of a slot's tasks runs on a responsive host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Obstacle {
+    /// No host takes the task of the current template.
+    NoHost,
+    /// A task's host has been unresponsive since this time.
+    Unresponsive(Timestamp),
+    /// The slot has no task that could run.
+    Vacant,
+}
 
 impl Fleet {
     /// Whether the container VM is a task that is running and healthy on a responsive host.
@@ -59,12 +72,55 @@ impl Fleet {
 
     /// Whether a rollout or a scale-down may stop the task.
     pub(crate) fn may_retire(&self, vm: &ContainerVm) -> bool {
-        self.retirement_floor(vm).is_none_or(|(id, floor)| self.ready_replicas(id) > floor)
+        let is_allowed = |stuck| {
+            self.retirement_floor(vm, stuck)
+                .is_none_or(|(id, floor)| self.ready_replicas(id) > floor)
+        };
+        let service = vm.task().and_then(|task| self.service(task.service));
+        is_allowed(0) || service.is_some_and(|it| is_allowed(self.stuck_slots(it).len() as u32))
+    }
+
+    /// Returns the slots for which a running rollout need not wait, except its failed slots. The
+    /// planner leaves out the obstacles that may soon pass.
+    pub(crate) fn stuck_slots(&self, service: &Service) -> BTreeMap<u32, Obstacle> {
+        let rollout = service.rollout.as_ref().filter(|it| it.state.is_running());
+        let Some(rollout) = rollout.filter(|_| self.has_safeguards()) else {
+            return BTreeMap::new();
+        };
+        let slots = self.slots(service).iter().filter(|it| !rollout.failed.contains(it));
+        let mut all =
+            BTreeMap::from_iter(slots.filter_map(|it| Some((it, self.obstacle(service, it)?))));
+        if service.problem.is_none() && all.values().all(|it| *it != Obstacle::NoHost) {
+            all.retain(|_, it| *it != Obstacle::Vacant);
+        }
+        all
+    }
+
+    fn obstacle(&self, service: &Service, slot: u32) -> Option<Obstacle> {
+        let (mut found, mut is_vacant) = (None, true);
+        for vm in self.tasks_in_slot(service.id, slot) {
+            is_vacant &= !is_active(vm);
+            if let Some(host) = vm.state.charged().and_then(|(host, _)| self.host(host)) {
+                let HostState::Silent { since } = host.state else { return None };
+                found = Some(Obstacle::Unresponsive(since));
+            } else if let VmState::Pending { refused: Some(_) }
+            | VmState::Waiting { refused: Some(_), .. } = vm.state
+                && is_active(vm)
+                && vm.task().is_some_and(|it| it.template == service.spec.template.id)
+            {
+                found = found.or(Some(Obstacle::NoHost));
+            }
+        }
+        found.or(is_vacant.then_some(Obstacle::Vacant))
     }
 
     /// If stopping the task leaves its slot without a ready task, returns its service and the number
-    /// of ready replicas that must remain.
-    pub(crate) fn retirement_floor(&self, vm: &ContainerVm) -> Option<(ServiceId, u32)> {
+    /// of ready replicas that must remain. `stuck` slots lower a default minimum, but not to zero.
+    pub(crate) fn retirement_floor(
+        &self,
+        vm: &ContainerVm,
+        stuck: u32,
+    ) -> Option<(ServiceId, u32)> {
         let task = vm.task().filter(|_| self.is_ready(vm))?;
         let service = self.service(task.service)?;
         let mut slot = self.tasks_in_slot(task.service, task.slot);
@@ -75,10 +131,12 @@ impl Fleet {
         // The failures that the policy tolerates must not hold up the other slots.
         let rollout = service.rollout.as_ref().filter(|_| spec.min_ready.is_none());
         let tolerated = rollout.map_or(0, |rollout| rollout.failed.len() as u32);
-        // A surplus task may hold the capacity that a remaining slot waits for.
-        let floor = match task.slot > spec.replicas {
-            true => spec.minimum().min(spec.replicas.saturating_sub(1)),
-            false => spec.update_minimum(service.policy()).saturating_sub(tolerated),
+        let usual = spec.update_minimum(service.policy()).saturating_sub(tolerated);
+        let floor = match self.slots(service).contains(task.slot) {
+            true if rollout.is_some() => usual.saturating_sub(stuck).max(usual.min(1)),
+            true => usual,
+            // A surplus task may hold the capacity that a remaining slot waits for.
+            false => spec.minimum().min(spec.replicas.saturating_sub(1)),
         };
         Some((service.id, floor))
     }

@@ -4,22 +4,28 @@
 //! task unless [`Fleet::may_retire`] allows it. A step that was planned for another version of the
 //! service is rejected, so a deposed leader can do no harm.
 
+use crate::fleet::accounting::usage_at_rest;
 use crate::fleet::network::neighbours::LOCAL_NETWORK_LABEL;
+use crate::fleet::rules::Way;
 use crate::fleet::{ApplyContext, Fleet};
 use berth_model::change::{Answer, Change};
 use berth_model::command::NewContainer;
 use berth_model::service::{
     NewTask, NewTasks, Rollout, RolloutState, SERVICE_ID_LABEL, SERVICE_NAME_LABEL, SLOT_LABEL,
     Service, ServiceStep, TASK_ID_LABEL, TASK_NAME_LABEL, TEMPLATE_LABEL, Task, TaskPhase,
+    TaskRestart,
 };
 use berth_model::{
-    ContainerId, ContainerVm, FeatureLevel, Health, Network, Rejection, ServiceId, Setting, VmState,
+    ContainerId, ContainerVm, DockerAction, Extension, FeatureLevel, Health, Network, Rejection,
+    ServiceId, Setting, VmState,
 };
 use berth_wire::planted::{self, Bug};
 use std::sync::Arc;
 
 /// Maximum number of characters in a stored reason.
 const REASON_MAX: usize = 2000;
+/// Maximum number of restarts that a task remembers.
+const RESTARTS_MAX: u32 = 1024;
 
 impl Fleet {
     pub(super) fn advance_service(
@@ -41,6 +47,7 @@ impl Fleet {
         for step in steps {
             refused = refused.or(self.apply_step(at, id, step).err());
         }
+        self.release_old_frontends(at, id);
         Ok(Change::ServiceAdvanced { refused: refused.map(Box::new) })
     }
 
@@ -101,15 +108,7 @@ impl Fleet {
                 self.atomically(|fleet| fleet.roll_back(at, service, failure))
                     .or_else(|_| self.pause_rollout(at, id, &format!("{reason}; {impossible}")))
             }
-            ServiceStep::Complete => self
-                .change_rollout(at, id, |rollout| {
-                    rollout.completed_at = Some(at.time);
-                    rollout.state = match rollout.state.is_rollback() {
-                        true => RolloutState::RollbackCompleted,
-                        false => RolloutState::Completed,
-                    };
-                })
-                .map(|()| self.release_filled_slots(id)),
+            ServiceStep::Complete => self.complete_rollout(at, id),
             ServiceStep::Report(problem) => {
                 let problem = problem.as_deref().map(shortened);
                 self.put_service(Service { problem, ..self.own_service(at, id, None)?.clone() });
@@ -126,9 +125,7 @@ impl Fleet {
         new: NewTask,
     ) -> Result<(), Rejection> {
         let NewTask { id, slot, attempt } = new;
-        if service.template(batch.template).is_none()
-            || !(1..=service.spec.replicas).contains(&slot)
-        {
+        if service.template(batch.template).is_none() || !self.slots(service).contains(slot) {
             return Err(conflict("the service has no such template or slot"));
         }
         let active = self.tasks_in_slot(service.id, slot).filter(|vm| is_active(vm));
@@ -137,6 +134,9 @@ impl Fleet {
         if (live.len() > 1 || live.iter().any(is_same)) && !planted::is(Bug::SlotUnchecked) {
             return Err(conflict("the slot is already filled"));
         }
+        let predecessor = ended.iter().copied().find(is_same).filter(|_| self.has_safeguards());
+        let policy = service.template(batch.template).map(|it| &it.restart);
+        let restarts = predecessor.zip(policy).and_then(|(vm, policy)| restarts_after(vm, policy));
         let ended: Vec<ContainerId> = ended.into_iter().map(|vm| vm.id).collect();
         let (name, mut spec) = (new.name(service.name()), batch.spec.clone());
         if spec.hostname.is_empty() {
@@ -156,7 +156,7 @@ impl Fleet {
         {
             spec.labels.insert(LOCAL_NETWORK_LABEL.to_owned(), nic.network.to_string());
         }
-        let mut extension = batch.extension.clone();
+        let mut extension: Extension = batch.extension.iter().cloned().chain(restarts).collect();
         extension
             .set(Setting::Task(Task { attempt, ..new_task(service.id, slot, batch.template) }));
         let new = NewContainer { id, name, spec, labels: Default::default(), reservation: None };
@@ -177,7 +177,23 @@ impl Fleet {
         let _ = self.stop_container(at, id, None);
         if self.container(id).is_some_and(is_active) {
             self.change_task(at, id, |task| task.phase = phase);
+            if phase == TaskPhase::Failed && self.has_safeguards() {
+                self.take_out_of_quota(at, id);
+            }
         }
+    }
+
+    fn take_out_of_quota(&mut self, at: ApplyContext, id: ContainerId) {
+        let Some(vm) = self.container(id) else { return };
+        self.account_usage(vm.endpoint(), usage_at_rest(vm), Way::Out);
+        self.change_container(at, id, |vm| vm.extension.set(Setting::OutsideQuota));
+    }
+
+    /// Returns a copy from which these tasks have been removed.
+    pub(crate) fn without_tasks(&self, tasks: &[ContainerId]) -> Fleet {
+        let mut fleet = self.clone();
+        tasks.iter().for_each(|id| fleet.drop_container(self.at_present(), *id));
+        fleet
     }
 
     pub(super) fn change_task(
@@ -242,6 +258,25 @@ impl Fleet {
         is_own.then_some(vm).ok_or(Rejection::NoSuchContainer(id))
     }
 
+    fn complete_rollout(&mut self, at: ApplyContext, id: ServiceId) -> Result<(), Rejection> {
+        let is_untried = self.service(id).filter(|_| self.has_safeguards()).is_some_and(|it| {
+            it.spec.replicas == 0 && it.previous.as_ref().is_some_and(|old| old.replicas > 0)
+        });
+        self.change_rollout(at, id, |rollout| {
+            rollout.completed_at = Some(at.time);
+            rollout.state = match rollout.state.is_rollback() {
+                true => RolloutState::RollbackCompleted,
+                false => RolloutState::Completed,
+            };
+            if is_untried && !rollout.state.is_rollback() {
+                "the service has no replicas, so the version is untested"
+                    .clone_into(&mut rollout.reason);
+            }
+        })?;
+        self.release_filled_slots(id);
+        Ok(())
+    }
+
     fn pause_rollout(
         &mut self,
         at: ApplyContext,
@@ -266,6 +301,9 @@ impl Fleet {
         let mut service = self.own_service(at, id, None)?.clone();
         let rollout = service.rollout.as_mut().filter(|rollout| rollout.state.is_running());
         change(rollout.ok_or_else(|| conflict("no update or rollback is running"))?);
+        if !service.state().is_some_and(RolloutState::is_running) {
+            self.emit_service_event(at, &service, DockerAction::Updated);
+        }
         self.put_service(service);
         Ok(())
     }
@@ -290,8 +328,16 @@ impl Fleet {
     }
 }
 
+/// Returns the history for the successor of an ended task, if the policy counts within a window.
+fn restarts_after(ended: &ContainerVm, policy: &TaskRestart) -> Option<Setting> {
+    let VmState::Exited { finished_at, .. } = ended.state else { return None };
+    let count = policy.window_ms.and(policy.max_attempts)?.min(RESTARTS_MAX) as usize;
+    let all = [ended.extension.slot_restarts().unwrap_or_default(), &[finished_at]].concat();
+    Some(Setting::SlotRestarts(all[all.len().saturating_sub(count)..].to_vec().into()))
+}
+
 /// Whether the container VM is a task that fills its slot.
-fn is_active(vm: &ContainerVm) -> bool {
+pub(super) fn is_active(vm: &ContainerVm) -> bool {
     vm.task().is_some_and(|task| task.phase == TaskPhase::Active)
         && !matches!(vm.state, VmState::Removing { .. })
 }

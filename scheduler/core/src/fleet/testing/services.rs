@@ -53,9 +53,14 @@ pub fn create_web(spec: ServiceSpec) -> CommandBody {
     service_command(ServiceCommand::Create { id: WEB, spec })
 }
 
-/// Adds tasks of a [`template`]. They have a health check, and one CPU unless the label `cpus` sets
-/// another number.
 pub fn add_tasks(template: &Template, tasks: Vec<NewTask>) -> ServiceStep {
+    let (spec, extension) = (task_spec(template), Extension::EMPTY);
+    ServiceStep::Add(Box::new(NewTasks { template: template.id, spec, extension, tasks }))
+}
+
+/// A task of a [`template`]. It has a health check, and one CPU unless the label `cpus` sets
+/// another number.
+pub fn task_spec(template: &Template) -> ContainerSpec {
     let nics = template.networks.iter().map(|it| nic(it.network.as_bytes()[0])).collect();
     let labels = labels(&template.request);
     let cpus: u64 = labels.get("cpus").map_or(1, |cpus| cpus.parse().unwrap());
@@ -68,9 +73,7 @@ pub fn add_tasks(template: &Template, tasks: Vec<NewTask>) -> ServiceStep {
         start_interval_ms: 1000,
         retries: 1,
     }));
-    let spec = ContainerSpec { demand, labels, health, ..attached(nics, Vec::new()) };
-    let extension = Extension::EMPTY;
-    ServiceStep::Add(Box::new(NewTasks { template: template.id, spec, extension, tasks }))
+    ContainerSpec { demand, labels, health, ..attached(nics, Vec::new()) }
 }
 
 pub fn sealed(key: u8) -> Sealed {

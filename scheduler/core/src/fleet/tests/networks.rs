@@ -56,6 +56,8 @@ fn network_events(cell: &Cell, after: u64) -> Vec<(String, DockerAction)> {
         DockerEventSubject::Network { name, .. } => Some((name.clone(), event.deed.clone())),
         DockerEventSubject::Container { .. }
         | DockerEventSubject::Image { .. }
+        | DockerEventSubject::Service { .. }
+        | DockerEventSubject::Secret { .. }
         | DockerEventSubject::Volume { .. } => None,
     });
     networks.collect()

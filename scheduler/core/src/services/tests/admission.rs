@@ -247,7 +247,7 @@ fn growth_of_tasks_is_refused_in_advance_only_if_the_reserve_is_the_obstacle() {
 
 #[test]
 fn rollback_to_larger_tasks_is_new_demand_only_after_the_update_has_completed() {
-    for (smaller, ready) in [("fault=crash", 3), ("", 2)] {
+    for (smaller, restored) in [("fault=crash", 3), ("", 0)] {
         let mut driver = guarded(ONE).deploy(service_spec(3, template(1, "cpus=2")));
         driver.apply(CommandBody::DrainHost { host: host_id(3) }).unwrap();
         driver.settle();
@@ -256,7 +256,7 @@ fn rollback_to_larger_tasks_is_new_demand_only_after_the_update_has_completed() 
         let command = ServiceCommand::RollBack { id: WEB, version: None };
         driver.apply(CommandBody::Service(Box::new(command))).unwrap();
         driver.settle();
-        assert_eq!(driver.status().ready, ready, "{smaller}");
+        assert_eq!((driver.status().ready, driver.status().up_to_date), (3, restored), "{smaller}");
     }
 }
 

@@ -134,6 +134,8 @@ fn updates_for_concerned_hosts_add_up_to_the_full_directory() {
         CommandBody::SetUpCluster { cluster: CLUSTER, policy, ports_where_it_runs: true },
         CommandBody::DrainHost { host: host_id(1) },
         update(ServiceSpec { has_virtual_ip: false, ..service_spec(2, template(2, "")) }),
+        update(published(service_spec(2, template(3, "")))),
+        update(service_spec(2, Template { networks: Vec::new(), ..template(4, "fault=hang") })),
         CommandBody::HostSilent { host: host_id(2) },
         service_command(ServiceCommand::Remove { id: WEB }),
     ] {
@@ -169,4 +171,37 @@ fn task_on_the_default_network_is_local_to_its_host_until_it_migrates() {
     driver.apply(service_command(ServiceCommand::Remove { id: WEB })).unwrap();
     driver.settle();
     assert_eq!(members(&driver.cell.fleet), [0, 0]);
+}
+
+#[test]
+fn old_tasks_keep_their_ports_and_names_until_the_last_has_stopped() {
+    let mut driver = Driver::new(1).deploy(ServiceSpec { ports: vec![port(80, 80)], ..web(1) });
+    driver.cell.create_network(new_network(2)).unwrap();
+    let (task, before) = (driver.active()[0], full(&driver.cell.fleet, host_id(1)));
+    let moved = |id, labels| {
+        let networks = vec![ServiceNetwork { network: network_id(2), aliases: Vec::new() }];
+        let ports = vec![berth_model::PublishedPort { port: 9, ..port(81, 81) }];
+        ServiceSpec {
+            ports,
+            ..start_first(service_spec(1, Template { networks, ..template(id, labels) }))
+        }
+    };
+    driver.update(moved(2, "fault=crash"));
+    driver.settle();
+    let paused = full(&Fleet::decode(&driver.cell.fleet.encode()).unwrap(), host_id(1));
+    assert_eq!(paused.frontends[&WEB.of_template(1)].ports, before.frontends[&WEB].ports);
+    assert!(paused.backends.contains_key(&(WEB.of_template(1), task)));
+    assert!(paused.frontends[&WEB].addresses.contains(&before.frontends[&WEB].addresses[0]));
+    driver.update(moved(3, ""));
+    driver.settle();
+    let after = full(&driver.cell.fleet, host_id(1));
+    assert_eq!(
+        [
+            after.frontends.len(),
+            after.backends.len(),
+            driver.service().ports.len(),
+            driver.service().addresses.len()
+        ],
+        [1; 4]
+    );
 }

@@ -7,7 +7,7 @@ use super::*;
 use crate::assignment::assignment_for;
 use crate::mobility::{Mover, Usage};
 use crate::planner::{PlanOutcome, Planner};
-use crate::services::{ServicePlan, ServiceStatus, plan, status};
+use crate::services::{ServicePlan, ServiceStatus, plan, plan_with_sample, status};
 use berth_model::change::Answer;
 use berth_model::command::{NewNetwork, Planned};
 use berth_model::migration::MigrationCost;
@@ -208,7 +208,12 @@ impl Driver {
     }
 
     fn control(&mut self, id: ServiceId) {
-        let plan = plan(&self.cell.fleet, id, self.now());
+        let (fleet, now) = (&self.cell.fleet, self.now());
+        let mut plan = plan(fleet, id, now);
+        if plan.needs_sample {
+            let sample = task_spec(&fleet.service(id).unwrap().spec.template);
+            plan = plan_with_sample(fleet, id, now, Ok(&sample));
+        }
         if !plan.steps.is_empty() {
             assert_eq!(self.advance(id, plan.steps.clone()), None, "{plan:?}");
         }
@@ -225,7 +230,7 @@ impl Driver {
         if refused.is_some() {
             self.retry_at = self.cell.time + RETRY_MS;
         }
-        let problem = refused.map(|rejection| rejection.to_string());
+        let problem = refused.map(|rejection| rejection.to_string()).or(plan.problem);
         if problem != service.problem {
             assert_eq!(self.advance(id, vec![ServiceStep::Report(problem)]), None);
         }

@@ -5,11 +5,13 @@ mod directory;
 mod driver;
 mod failures;
 mod frontends;
+mod laws;
 mod minimum;
 mod rejections;
 mod rollouts;
 mod scaling;
 mod spread;
+mod unhealthy;
 
 use crate::fleet::Fleet;
 use crate::fleet::testing::services::*;

@@ -184,7 +184,7 @@ fn update_goes_on_until_the_failure_ratio_is_exceeded() {
 #[test]
 fn failure_action_continue_stops_only_at_an_explicit_minimum() {
     let update = UpdatePolicy { on_failure: FailureAction::Continue, ..UpdatePolicy::default() };
-    let cases = [(None, RolloutState::Completed, 0), (Some(2), RolloutState::Updating, 2)];
+    let cases = [(None, RolloutState::Updating, 0), (Some(2), RolloutState::Updating, 2)];
     for (min_ready, state, ready) in cases {
         let mut driver = Driver::new(3).deploy(web(3));
         driver.update(ServiceSpec { min_ready, ..crashing(3, update) });

@@ -17,8 +17,25 @@ use std::collections::BTreeMap;
 pub fn check_step(cell: &Cell, step: &Step<'_>) -> Result<(), Violation> {
     step.after.services().try_for_each(|service| {
         check_slots(cell, step.after, service)?;
+        check_scaling(step, service)?;
         check_minimum(cell, step, service)
     })
+}
+
+/// A new replica count keeps as many ready slots as it can.
+fn check_scaling(step: &Step<'_>, service: &Service) -> Result<(), Violation> {
+    let replicas = service.spec.replicas;
+    if step.before.service(service.id).is_none_or(|it| it.spec.replicas == replicas) {
+        return Ok(());
+    }
+    let ready = ready_slots(step.after, service.id);
+    let kept = step.after.slots(service).iter().filter(|it| ready.contains(it)).count();
+    match kept == ready.len().min(replicas as usize) {
+        true => Ok(()),
+        false => {
+            Err(format!("scaling: {} keeps {kept} of the ready slots {ready:?}", service.name()))
+        }
+    }
 }
 
 /// A slot has one task, or two of different templates.
@@ -49,7 +66,7 @@ fn check_minimum(cell: &Cell, step: &Step<'_>, service: &Service) -> Result<(), 
     let [before, after] = [step.before, step.after].map(|fleet| ready_slots(fleet, service.id));
     let floor = |slot: &u32| match is_move {
         true => minimum(&service.spec),
-        false => floor_of_step(service, *slot),
+        false => floor_of_step(step.before, service, *slot),
     };
     let Some(floor) = before.difference(&after).map(floor).min() else { return Ok(()) };
     cell.count("minimums of services");
@@ -61,18 +78,23 @@ fn check_minimum(cell: &Cell, step: &Step<'_>, service: &Service) -> Result<(), 
 }
 
 /// Returns the number of ready replicas that must remain when the controller empties `slot`.
-fn floor_of_step(service: &Service, slot: u32) -> u32 {
+fn floor_of_step(fleet: &Fleet, service: &Service, slot: u32) -> u32 {
     let (spec, rollout) = (&service.spec, service.rollout.as_ref());
-    if slot > spec.replicas {
+    if !fleet.slots(service).contains(slot) {
         return minimum(spec).min(spec.replicas.saturating_sub(1));
     }
     let is_rollback = rollout.is_some_and(|rollout| rollout.state.is_rollback());
     let parallelism = if is_rollback { spec.rollback } else { spec.update }.parallelism;
     let failed = rollout.map_or(0, |rollout| rollout.failed.len() as u32);
+    let placed = tasks(fleet, service.id)
+        .filter(|(vm, _)| vm.state.charged().is_some() && !is_cut_off(fleet, vm));
+    let placed = Vec::from_iter(placed.map(|(_, task)| task.slot));
+    let down = fleet.slots(service).iter().filter(|it| !placed.contains(it)).count() as u32;
+    let usual = spec.replicas.saturating_sub(parallelism + failed);
     match spec.min_ready {
         Some(_) => minimum(spec),
         None if parallelism == 0 => 0,
-        None => spec.replicas.saturating_sub(parallelism + failed),
+        None => usual.saturating_sub(down).max(usual.min(1)),
     }
 }
 
@@ -113,7 +135,9 @@ fn is_converged(fleet: &Fleet, service: &Service) -> bool {
     matches!(state, None | Some(RolloutState::Completed | RolloutState::RollbackCompleted))
         && active.len() as u32 == spec.replicas
         && active.iter().all(|(vm, task)| {
-            is_ready(fleet, vm) && task.template == spec.template.id && task.slot <= spec.replicas
+            is_ready(fleet, vm)
+                && task.template == spec.template.id
+                && fleet.slots(service).contains(task.slot)
         })
 }
 

@@ -151,3 +151,25 @@ fn encodings_for_labels_sets_and_panics_are_stable() {
     );
     expect!["61200101010101010101010101010101010101010101010101010101010101010101020161010162016300011b0101640b0165"].assert_eq(&hex(&encode(&all)));
 }
+
+#[test]
+fn encodings_of_service_settings_and_events_are_stable() {
+    use berth_model::{DockerEventSubject, SecretId, ServiceId};
+    let all = (
+        Setting::SkippedSlots(vec![1].into()),
+        Setting::OldFrontends(std::sync::Arc::new([(2, Default::default())].into())),
+        Setting::SlotRestarts(vec![berth_model::Timestamp(3)].into()),
+        Setting::OutsideQuota,
+        Setting::LastAddress([4; 4].into()),
+        DockerEventSubject::Service {
+            id: ServiceId::from_bytes([5; 32]).of_template(6),
+            attributes: labels("a=b"),
+        },
+        DockerEventSubject::Secret {
+            id: SecretId::from_bytes([7; 32]),
+            name: "c".to_owned(),
+            is_config: true,
+        },
+    );
+    expect![""].assert_eq(&hex(&encode(&all)));
+}

@@ -1,0 +1,131 @@
+//! The checks and effects of a change to a service: images, volumes, names and events.
+
+use crate::cell::http::{self, Response};
+use crate::cell::{Cell, node, with_networks};
+use berth_model::FeatureLevel;
+use berth_model::volume::{DEFAULT_STORE, StorePlace};
+use serde_json::{Value, json};
+
+async fn prepare(cell: &Cell) {
+    cell.until(|fleet| fleet.feature_level() >= FeatureLevel::SAFEGUARDS).await;
+    cell.load_busybox().await;
+}
+
+fn spec(name: &str, image: &str) -> Value {
+    json!({"Name": name, "TaskTemplate": {"ContainerSpec": {"Image": image, "Args": ["sleep"]}}})
+}
+
+async fn update(cell: &Cell, spec: &Value) -> Response {
+    let path = format!("/services/{}", spec["Name"].as_str().unwrap());
+    let version = cell.get(&path).await.expect(200)["Version"]["Index"].take();
+    cell.send(&format!("{path}/update?version={version}"), spec.clone()).await
+}
+
+/// Returns the retained events whose field `key` has this value.
+fn events(cell: &Cell, key: &str, value: &str) -> Vec<Value> {
+    use berth_api::translate::event;
+    let fleet = cell.fleet();
+    let messages = fleet.all_docker_events_after(0).unwrap().flat_map(event::messages);
+    messages.map(|it| event::show(&it)).filter(|it| it[key] == value).collect()
+}
+
+#[test]
+fn forced_update_asks_the_registry_only_for_a_pulled_tag_and_warns_if_that_fails() {
+    with_networks(1, |cell| async move {
+        prepare(&cell).await;
+        cell.post("/images/create?fromImage=app&tag=prod").await.expect_text(200, "Digest");
+        // The registry of the tag `far` is unreachable.
+        for (name, asks) in [("app", true), ("local", false)] {
+            cell.post(&format!("/images/app:prod/tag?repo={name}&tag=far")).await.expect(201);
+            let mut spec = spec(name, &format!("{name}:far"));
+            cell.send("/services/create", spec.clone()).await.expect(201);
+            assert_eq!(update(&cell, &spec).await.expect(200)["Warnings"], json!([]));
+            spec["TaskTemplate"]["ForceUpdate"] = json!(1);
+            let warnings = update(&cell, &spec).await.expect(200).to_string();
+            assert_eq!(warnings.contains("may be outdated"), asks, "{warnings}");
+        }
+    });
+}
+
+#[test]
+fn disk_of_another_service_is_refused_unless_both_only_read_it() {
+    with_networks(1, |cell| async move {
+        prepare(&cell).await;
+        let place = StorePlace::Datastore { datastore: node::SHARED, folder: "default".to_owned() };
+        cell.set_store(DEFAULT_STORE, place).await;
+        let mounting = |name, read_only| {
+            let mut spec = spec(name, "busybox");
+            spec["TaskTemplate"]["ContainerSpec"]["Mounts"] = json!([{"Type": "volume", "Source": "html", "Target": "/html", "ReadOnly": read_only}]);
+            spec
+        };
+        cell.send("/services/create", mounting("web", true)).await.expect(201);
+        cell.send("/services/create", mounting("app", false)).await.expect_text(400, "Shared=true");
+        cell.send("/services/create", mounting("app", true)).await.expect(201);
+        update(&cell, &mounting("app", false)).await.expect_text(400, "service web mounts");
+    });
+}
+
+#[test]
+fn update_with_an_unmet_constraint_keeps_the_task_and_names_the_constraint() {
+    with_networks(1, |cell| async move {
+        prepare(&cell).await;
+        let mut web = spec("web", "busybox");
+        let created = cell.send("/services/create", web.clone()).await.expect(201);
+        let id = created["ID"].as_str().unwrap().parse().unwrap();
+        cell.until(|fleet| fleet.ready_replicas(id) == 1).await;
+        web["TaskTemplate"]["Placement"] = json!({"Constraints": ["node.labels.tier==typo"]});
+        web["Labels"] = json!({"berth.progress-deadline": "soon"});
+        update(&cell, &web).await.expect_text(400, "unit s, m or h");
+        web["Labels"] = json!({"berth.progress-deadline": "1s"});
+        update(&cell, &web).await.expect(200);
+        cell.until(|fleet| fleet.service(id).unwrap().state().unwrap().is_paused()).await;
+        cell.get("/services/web").await.expect_text(200, "the constraint node.labels.tier==typo");
+        assert_eq!(cell.fleet().ready_replicas(id), 1);
+    });
+}
+
+#[test]
+fn host_name_is_an_alias_only_if_all_tasks_have_it() {
+    with_networks(1, |cell| async move {
+        prepare(&cell).await;
+        cell.send("/networks/create", json!({"Name": "back"})).await.expect(201);
+        for (name, host, aliases) in
+            [("api", "my-{{.Service.Name}}", &["my-api"][..]), ("db", "db-{{.Task.Slot}}", &[])]
+        {
+            let mut spec = spec(name, "busybox");
+            spec["TaskTemplate"]["ContainerSpec"]["Hostname"] = json!(host);
+            spec["TaskTemplate"]["Networks"] = json!([{"Target": "back"}]);
+            cell.send("/services/create", spec).await.expect(201);
+            let service = cell.fleet().services().find(|it| it.name() == name).cloned().unwrap();
+            assert_eq!(service.spec.template.networks[0].aliases, aliases);
+        }
+    });
+}
+
+#[test]
+fn services_secrets_and_configs_emit_events_of_the_scope_swarm() {
+    with_networks(1, |cell| async move {
+        prepare(&cell).await;
+        let mut web = spec("web", "busybox");
+        cell.send("/services/create", web.clone()).await.expect(201);
+        web["Mode"] = json!({"Replicated": {"Replicas": 0}});
+        update(&cell, &web).await.expect(200);
+        http::delete(cell.docker, "/v1.50/services/web").await.expect(200);
+        for kind in ["secrets", "configs"] {
+            cell.send(&format!("/{kind}/create"), json!({"Name": "a", "Data": "eA=="}))
+                .await
+                .expect(201);
+            http::delete(cell.docker, &format!("/v1.50/{kind}/a")).await.expect(204);
+        }
+        let all = events(&cell, "scope", "swarm");
+        let line = |it: &Value| ["Type", "Action"].map(|key| it[key].as_str().unwrap()).join(" ");
+        assert_eq!(
+            Vec::from_iter(all.iter().map(line)).join(", "),
+            "service create, service update, service remove, secret create, secret remove, config create, config remove"
+        );
+        assert_eq!(
+            all[1]["Actor"]["Attributes"],
+            json!({"name": "web", "replicas.old": "1", "replicas.new": "0"})
+        );
+    });
+}
