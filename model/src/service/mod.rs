@@ -11,11 +11,13 @@
 //! ```
 
 mod command;
+mod definition;
 mod directory;
 mod slots;
 mod task;
 
 pub use command::{NewTask, NewTasks, ServiceCommand, ServiceStep};
+pub use definition::ServiceDefinition;
 pub use directory::{
     Backend, BackendNic, Frontend, SERVICES_LABEL, ServiceDirectory, ServiceDirectoryUpdate,
     VirtualAddress,

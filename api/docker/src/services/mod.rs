@@ -9,7 +9,7 @@ use crate::answer::{self, Answer};
 use crate::call::{Call, created};
 use crate::error::DockerError;
 use crate::images::registry;
-use berth_api_operations::services::{self, ServiceDefinition};
+use berth_api_operations::services::{self, ResolvedService};
 use berth_docker_notation::filter::Filters;
 use berth_docker_notation::service;
 use berth_docker_notation::service::request::ServiceRequest;
@@ -33,6 +33,8 @@ pub(super) async fn list(call: &Call) -> Result<Answer, DockerError> {
 pub(super) async fn inspect(call: &Call) -> Result<Answer, DockerError> {
     let view = swarm::view(call).await?;
     let (found, with_defaults) = (view.service(&call.name)?, call.query.truth("insertDefaults"));
+    // A client would write an empty spec back.
+    ServiceRequest::decode(&found.spec.document)?;
     Ok(answer::json(StatusCode::OK, &service::show(&view.fleet, found, with_defaults)))
 }
 
@@ -41,7 +43,7 @@ pub(super) async fn create(mut call: Call) -> Result<Answer, DockerError> {
     let spec = read_json(&mut call).await?;
     // Ignore malformed registry credentials, as `docker pull` does.
     let credentials = registry::credentials(&call).unwrap_or_default();
-    let definition = ServiceDefinition::new(&call, &view, None, ServiceRequest::read(spec)?)?;
+    let definition = ResolvedService::from_docker(&call, &view, None, ServiceRequest::read(spec)?)?;
     let (id, warnings) = services::store(&call, &view, definition, None, credentials).await?;
     Ok(created(id.to_string(), &json!({"ID": id, "Warnings": warnings})))
 }
@@ -58,8 +60,12 @@ pub(super) async fn update(mut call: Call) -> Result<Answer, DockerError> {
     let warnings = match call.query.text("rollback") {
         "" | "none" => {
             let credentials = registry::credentials(&call).unwrap_or_default();
-            let definition =
-                ServiceDefinition::new(&call, &view, Some(service), ServiceRequest::read(spec)?)?;
+            let definition = ResolvedService::from_docker(
+                &call,
+                &view,
+                Some(service),
+                ServiceRequest::read(spec)?,
+            )?;
             services::store(&call, &view, definition, Some(version), credentials).await?.1
         }
         "previous" => {

@@ -105,7 +105,7 @@ pub mod in_create {
 
 pub mod in_services {
     use super::*;
-    use crate::services::{PlannedService, ServiceDefinition, preview, store};
+    use crate::services::{PlannedService, ResolvedService, preview, store};
     use berth_docker_notation::service::request::ServiceRequest;
     use berth_model::ServiceId;
     use berth_model::image::registry::Credentials;
@@ -118,7 +118,8 @@ pub mod in_services {
         spec: Value,
         credentials: Credentials,
     ) -> Result<(ServiceId, Vec<String>), OperationError> {
-        let definition = ServiceDefinition::new(context, view, None, ServiceRequest::read(spec)?)?;
+        let definition =
+            ResolvedService::from_docker(context, view, None, ServiceRequest::read(spec)?)?;
         store(context, view, definition, None, credentials).await
     }
 
@@ -130,8 +131,12 @@ pub mod in_services {
         spec: Value,
         credentials: Credentials,
     ) -> Result<Vec<String>, OperationError> {
-        let definition =
-            ServiceDefinition::new(context, view, Some(service), ServiceRequest::read(spec)?)?;
+        let definition = ResolvedService::from_docker(
+            context,
+            view,
+            Some(service),
+            ServiceRequest::read(spec)?,
+        )?;
         Ok(store(context, view, definition, version, credentials).await?.1)
     }
 
@@ -142,7 +147,7 @@ pub mod in_services {
         spec: Value,
     ) -> Result<PlannedService, OperationError> {
         let definition =
-            ServiceDefinition::new(context, view, current, ServiceRequest::read(spec)?)?;
+            ResolvedService::from_docker(context, view, current, ServiceRequest::read(spec)?)?;
         preview(context, view, definition).await
     }
 }

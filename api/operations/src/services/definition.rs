@@ -1,18 +1,18 @@
-//! A service as its client defines it. Each API converts its request to this form.
+//! Resolves the names in a service's definition.
 
 use super::check_supported;
 use crate::task_template::{TaskTemplate, sample_task};
 use crate::{Context, OperationError, View, networks};
 use berth_docker_notation::name;
 use berth_docker_notation::service::request::ServiceRequest;
-use berth_docker_notation::service::{Draft, EndpointObjects};
+use berth_docker_notation::service::{Draft, EndpointObjects, stored};
 use berth_model::rejection::NameKind;
-use berth_model::service::{Service, ServiceSpec};
+use berth_model::service::{Service, ServiceDefinition, ServiceSpec};
 use berth_model::{Rejection, ServiceId};
 use std::sync::Arc;
 
 /// The networks, secrets and hosts are resolved. The image and the volumes are not.
-pub struct ServiceDefinition<'a> {
+pub struct ResolvedService<'a> {
     pub(super) id: ServiceId,
     /// The service whose spec is replaced.
     pub(super) current: Option<&'a Service>,
@@ -20,9 +20,20 @@ pub struct ServiceDefinition<'a> {
     pub(super) template: TaskTemplate,
 }
 
-impl<'a> ServiceDefinition<'a> {
+impl<'a> ResolvedService<'a> {
     /// Defines a new service, or an update of `current`. A missing name is generated.
     pub fn new(
+        context: &Context,
+        view: &View,
+        current: Option<&'a Service>,
+        definition: ServiceDefinition,
+    ) -> Result<Self, OperationError> {
+        let document = stored::encode(definition, current.map(|it| &*it.spec))?;
+        Self::from_docker(context, view, current, document)
+    }
+
+    /// Like [`Self::new`], for a client that sent the document to store.
+    pub fn from_docker(
         context: &Context,
         view: &View,
         current: Option<&'a Service>,

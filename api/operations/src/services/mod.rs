@@ -1,4 +1,4 @@
-//! The operations on services. They take a [`ServiceDefinition`].
+//! The operations on services. They take a [`ResolvedService`].
 //!
 //! ```text
 //!  store ─► plan: pull the image, try one task ─► ServiceCommand
@@ -17,7 +17,7 @@ pub mod swarm;
 pub mod tasks;
 mod volumes;
 
-pub use definition::ServiceDefinition;
+pub use definition::ResolvedService;
 pub use plan::PlannedService;
 
 use crate::{Context, ErrorKind, OperationError, View};
@@ -53,7 +53,7 @@ pub fn check_supported(view: &View) -> Result<(), OperationError> {
 pub async fn store(
     context: &Context,
     view: &View,
-    definition: ServiceDefinition<'_>,
+    definition: ResolvedService<'_>,
     version: Option<u64>,
     credentials: Credentials,
 ) -> Result<(ServiceId, Vec<String>), OperationError> {
@@ -107,7 +107,7 @@ pub async fn remove(context: &Context, view: &View, id: ServiceId) -> Result<(),
 pub async fn preview(
     context: &Context,
     view: &View,
-    definition: ServiceDefinition<'_>,
+    definition: ResolvedService<'_>,
 ) -> Result<PlannedService, OperationError> {
     let current = definition.current;
     let planned = plan::plan(context, view, definition, None).await?;

@@ -4,7 +4,7 @@
 //! moved. An update of the template follows the tag. A new template has
 //! passed the checks of a container create.
 
-use super::{ServiceDefinition, tasks, volumes};
+use super::{ResolvedService, tasks, volumes};
 use crate::images::pull::{self, PullEvent};
 use crate::task_template::sample_task;
 use crate::{Context, ErrorKind, OperationError, View};
@@ -35,7 +35,7 @@ pub struct PlannedService {
 pub(super) async fn plan(
     context: &Context,
     view: &View,
-    ServiceDefinition { id, current, mut draft, template }: ServiceDefinition<'_>,
+    ResolvedService { id, current, mut draft, template }: ResolvedService<'_>,
     credentials: Option<Credentials>,
 ) -> Result<PlannedService, OperationError> {
     volumes::limit_writers(view, id, &template, &mut draft)?;

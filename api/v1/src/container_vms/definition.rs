@@ -185,12 +185,16 @@ fn port(position: usize, port: &PortRequest) -> Result<PublishedPort, Problem> {
             return Err(Problem::contradiction(at, "requires a `host_port` that is not higher"));
         }
     };
-    let protocol = match port.protocol.unwrap_or_default() {
-        PortProtocol::Tcp => Protocol::Tcp,
-        PortProtocol::Udp => Protocol::Udp,
-    };
+    let protocol = protocol(port.protocol);
     let address = ports::host_address(port.host_address.as_deref().unwrap_or_default())?;
     Ok(PublishedPort { protocol, port: port.port, address, among, taken: 0 })
+}
+
+pub fn protocol(protocol: Option<PortProtocol>) -> Protocol {
+    match protocol.unwrap_or_default() {
+        PortProtocol::Tcp => Protocol::Tcp,
+        PortProtocol::Udp => Protocol::Udp,
+    }
 }
 
 pub fn mount(position: usize, mount: &MountRequest) -> Result<MountDefinition, Problem> {

@@ -1,7 +1,6 @@
 //! Services and their tasks. A write returns once the settings are committed, and never waits for
 //! tasks.
 
-mod merge;
 pub mod settings;
 
 use super::api::newest;
@@ -22,8 +21,8 @@ use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
 use berth_api_operations::access::RequiredAccess;
 use berth_api_operations::services;
-use berth_docker_notation::service::request::ServiceRequest as DockerSpec;
-use berth_model::service::Service;
+use berth_docker_notation::service::stored;
+use berth_model::service::{Service, ServiceDefinition};
 use berth_model::view::{
     ListView, ScaleRequest, ServiceRequest, ServiceSettings, ServiceView, TaskView,
 };
@@ -230,7 +229,7 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
     let (request, fleet) = (call.body::<ServiceRequest>()?, reading(&call).await?.fleet);
     let owner = lookup::required_owner(&call.caller, &fleet, request.endpoint.as_deref())?;
     let (context, view) = WriteRequest::read(&call).scope(&call, &fleet, owner);
-    let spec = settings::spec(&view, &request.name, &request.settings, None)?;
+    let spec = settings::define(&view, &request.name, &request.settings, None)?;
     let created = settings::store((&context, &view), None, None, spec).await;
     let (id, warnings) = created.map_err(|error| call.problem(error))?;
     let response = respond(&call, id, StatusCode::CREATED, warnings)?;
@@ -245,7 +244,7 @@ async fn put(call: Call) -> Result<HttpResponse, Problem> {
     if is_repeated(&call, &fleet, service).await? {
         return respond(&call, service.id, StatusCode::OK, Vec::new());
     }
-    let spec = settings::spec(&view, service.name(), &request, Some(service))?;
+    let spec = settings::define(&view, service.name(), &request, Some(service))?;
     let updated = settings::store((&context, &view), Some(service), version, spec).await;
     respond(&call, service.id, StatusCode::OK, updated.map_err(|error| call.problem(error))?.1)
 }
@@ -259,8 +258,7 @@ async fn scale(call: Call) -> Result<HttpResponse, Problem> {
     if replicas == service.spec.replicas || is_repeated(&call, &fleet, service).await? {
         return respond(&call, service.id, StatusCode::OK, Vec::new());
     }
-    let mut spec = DockerSpec::decode(&service.spec.document)?;
-    spec.mode.replicated.replicas = replicas.into();
+    let spec = ServiceDefinition { replicas, ..stored::decode(&service.spec)? };
     let updated = settings::store((&context, &view), Some(service), version, spec).await;
     respond(&call, service.id, StatusCode::OK, updated.map_err(|error| call.problem(error))?.1)
 }

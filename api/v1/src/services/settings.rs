@@ -1,44 +1,73 @@
-//! Converts the settings of a service to the spec that it stores. `show::service_spec` is the way back.
+//! Converts the settings of a service to its definition. `show::service_spec` is the way back.
 
-use super::merge::merge;
-use crate::container_vms::definition::{self, word};
+use crate::container_vms::definition;
 use crate::errors::Problem;
 use crate::{images, show};
-use berth_api_operations::services;
-use berth_api_operations::services::ServiceDefinition;
+use berth_api_operations::services::{self, ResolvedService};
 use berth_api_operations::{Context, OperationError, View, secrets};
-use berth_docker_notation::container::document;
-use berth_docker_notation::service::request::{
-    Amounts, ConfigReference, ContainerSpec, EndpointSpec, FileTarget, Mode, NetworkAttachment,
-    Placement, Port, Preference, Replicated, Resources, RestartPolicy, SecretReference,
-    ServiceRequest, Spread, TaskTemplate, UpdateConfig,
+use berth_docker_notation::service::{DRAIN_LABEL, MIN_READY_LABEL, stored};
+use berth_model::container::definition::{ContainerDefinition, MountDefinition, VolumeDefinition};
+use berth_model::secret::{Secret, SecretKind, SecretMount};
+use berth_model::service::{
+    FailureAction, RestartCondition, Service, ServiceDefinition, TaskRestart, UpdateOrder,
+    UpdatePolicy,
 };
-use berth_docker_notation::service::{DRAIN_LABEL, MIN_READY_LABEL};
-use berth_model::ServiceId;
-use berth_model::secret::{Secret, SecretKind};
-use berth_model::service::Service;
-use berth_model::view::{FileReference, MountKind, MountRequest, RolloutPolicy, ServiceSettings};
-use serde_json::{Map, Value};
+use berth_model::view::{
+    FileReference, MountKind, MountRequest, RolloutFailureAction, RolloutOrder, RolloutPolicy,
+    ServicePortRequest, ServiceSettings, TaskRestartCondition, TaskRestartPolicy,
+};
+use berth_model::{Bytes, MilliCpus, Permille, PublishedPort, ServiceId};
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 
 /// An update keeps the settings of `current` that only the Docker API can express.
-pub fn spec(
+pub fn define(
     view: &View,
     name: &str,
     settings: &ServiceSettings,
     current: Option<&Service>,
-) -> Result<ServiceRequest, Problem> {
-    let shown = current.map(|it| show::service_spec(&view.fleet, view.endpoint, &it.spec));
-    check_volumes(view, settings, shown.as_ref().map_or(&[], |it| &it.mounts))?;
-    let kept = &current.map(|it| secrets::kept_for(&view.fleet, &it.spec)).unwrap_or_default();
-    let wanted = request(view, name, settings, kept)?;
-    let Some((current, shown)) = current.zip(shown) else { return Ok(wanted.completed()) };
-    let mut stored = ServiceRequest::decode(&current.spec.document)?;
-    if settings.networks != shown.networks {
-        stored.networks.clear();
+) -> Result<ServiceDefinition, Problem> {
+    let (mut old, shown, kept) = match current.map(|it| &it.spec) {
+        Some(spec) => (
+            stored::decode(spec)?,
+            show::service_spec(&view.fleet, view.endpoint, spec)?,
+            secrets::kept_for(&view.fleet, spec),
+        ),
+        None => Default::default(),
+    };
+    check_volumes(view, settings, &shown.mounts)?;
+    if settings.secrets != shown.secrets {
+        old.secrets = files(view, SecretKind::Secret, &settings.secrets, &kept)?;
     }
-    let base = request(view, name, &shown, kept)?;
-    Ok(ServiceRequest::read(merge(&stored.document(), &base.document(), &wanted.document()))?)
+    if settings.configs != shown.configs {
+        old.configs = files(view, SecretKind::Config, &settings.configs, &kept)?;
+    }
+    let id =
+        |name: &String| view.network(name).map_or_else(|_| name.clone(), |it| it.id.to_string());
+    let tmpfs = settings.mounts.iter().filter(|it| it.kind == Some(MountKind::Tmpfs));
+    Ok(ServiceDefinition {
+        name: name.to_owned(),
+        labels: labels(old.labels, &shown, settings)?,
+        replicas: settings.replicas.unwrap_or(1),
+        container: container(old.container, &shown, settings)?,
+        tmpfs_options: tmpfs.map(|it| (it.path.clone(), it.options.clone())).collect(),
+        networks: settings
+            .networks
+            .iter()
+            .map(|it| (id(&it.network), it.aliases.clone()))
+            .collect(),
+        secrets: old.secrets,
+        configs: old.configs,
+        constraints: settings.constraints.clone(),
+        spread: settings.spread.clone(),
+        max_per_host: settings.max_per_host,
+        restart: settings.restart.as_ref().map(restart).unwrap_or_default(),
+        update: settings.update.as_ref().map(policy).unwrap_or_default(),
+        rollback: settings.rollback.as_ref().map(policy).unwrap_or_default(),
+        ports: settings.ports.iter().map(port).collect(),
+        dns_round_robin: settings.dns_round_robin,
+        forced_updates: old.forced_updates,
+    })
 }
 
 /// Creates a service, or updates `current` unless `version` is stale.
@@ -46,126 +75,89 @@ pub async fn store(
     (context, view): (&Context, &View),
     current: Option<&Service>,
     version: Option<u64>,
-    spec: ServiceRequest,
+    spec: ServiceDefinition,
 ) -> Result<(ServiceId, Vec<String>), OperationError> {
-    let definition = ServiceDefinition::new(context, view, current, spec)?;
+    let definition = ResolvedService::new(context, view, current, spec)?;
     services::store(context, view, definition, version, images::credentials(None)).await
 }
 
-fn request(
-    view: &View,
-    name: &str,
-    settings: &ServiceSettings,
-    kept: &[Secret],
-) -> Result<ServiceRequest, Problem> {
-    let networks = settings.networks.iter().map(|it| NetworkAttachment {
-        target: view
-            .network(&it.network)
-            .map_or_else(|_| it.network.clone(), |found| found.id.to_string()),
-        aliases: it.aliases.clone(),
-        driver_opts: BTreeMap::new(),
-    });
-    let ports = settings.ports.iter().map(|it| Port {
-        protocol: word(&it.protocol.unwrap_or_default()),
-        target_port: it.port.into(),
-        published_port: it.host_port.map(u32::from),
-        ..Port::default()
-    });
-    let spread = settings
-        .spread
-        .iter()
-        .map(|it| Preference { spread: Spread { spread_descriptor: it.clone() } });
-    let limits = Amounts {
-        nano_cpus: nanos(settings.cpu_millis),
-        memory_bytes: settings.memory_bytes.map(u64::cast_signed),
-        pids: None,
-    };
-    let mode = if settings.dns_round_robin { "dnsrr" } else { "vip" };
-    Ok(ServiceRequest {
-        name: name.to_owned(),
-        labels: labels(settings)?,
-        task_template: TaskTemplate {
-            container_spec: container(view, settings, kept)?,
-            resources: Some(Resources { limits: Some(limits), reservations: None }),
-            restart_policy: settings.restart.as_ref().map(|it| RestartPolicy {
-                condition: word(&it.condition.unwrap_or_default()),
-                delay: nanos(it.delay_ms),
-                max_attempts: it.max_attempts.map(u64::from),
-                window: nanos(it.window_ms),
-            }),
-            placement: Some(Placement {
-                constraints: settings.constraints.clone(),
-                preferences: spread.collect(),
-                max_replicas: settings.max_per_host.map(u64::from),
-                platforms: Vec::new(),
-            }),
-            networks: networks.collect(),
-            ..TaskTemplate::default()
-        },
-        mode: Mode { replicated: Replicated { replicas: settings.replicas.unwrap_or(1).into() } },
-        update_config: settings.update.as_ref().map(policy),
-        rollback_config: settings.rollback.as_ref().map(policy),
-        networks: Vec::new(),
-        endpoint_spec: Some(EndpointSpec { mode: mode.to_owned(), ports: ports.collect() }),
-    })
-}
-
+/// Applies `settings` to a container that reads as `shown`.
 fn container(
-    view: &View,
+    mut own: ContainerDefinition,
+    shown: &ServiceSettings,
     settings: &ServiceSettings,
-    kept: &[Secret],
-) -> Result<ContainerSpec, Problem> {
-    let mounts = settings.mounts.iter().enumerate().map(|(position, it)| mount(position, it));
-    let health = settings.health_check.as_ref().map(definition::health_check).transpose()?;
-    let secret = |(secret_id, file)| SecretReference {
-        secret_id,
-        file: Some(file),
-        secret_name: String::new(),
+) -> Result<ContainerDefinition, Problem> {
+    (own.image, own.labels) = (settings.image.clone(), settings.task_labels.clone());
+    own.process.entrypoint = Some(settings.entrypoint.clone()).filter(|it| !it.is_empty());
+    own.process.command.clone_from(&settings.command);
+    own.process.environment.clone_from(&settings.environment);
+    own.process.user = settings.user.clone().unwrap_or_default();
+    own.process.stop_timeout_seconds = settings.stop_timeout_seconds;
+    own.resources.cpu = settings.cpu_millis.map(MilliCpus);
+    own.resources.memory = settings.memory_bytes.map(Bytes);
+    if settings.mounts != shown.mounts {
+        let mounts =
+            settings.mounts.iter().enumerate().map(|(at, it)| mount(at, it, &own.storage.mounts));
+        own.storage.mounts = mounts.collect::<Result<_, _>>()?;
+    }
+    let health = |it: &ServiceSettings| {
+        definition::health_check(&it.health_check.clone().unwrap_or_default())
     };
-    let config = |(config_id, file)| ConfigReference {
-        config_id,
-        file: Some(file),
-        config_name: String::new(),
-    };
-    Ok(ContainerSpec {
-        image: settings.image.clone(),
-        labels: settings.task_labels.clone(),
-        command: settings.entrypoint.clone(),
-        args: settings.command.clone(),
-        env: settings.environment.clone(),
-        user: settings.user.clone().unwrap_or_default(),
-        stop_grace_period: nanos(settings.stop_timeout_seconds.map(|it| u64::from(it) * 1000)),
-        mounts: mounts.collect::<Result<_, _>>()?,
-        healthcheck: health.map(Into::into),
-        secrets: files(view, SecretKind::Secret, &settings.secrets, kept)?
-            .into_iter()
-            .map(secret)
-            .collect(),
-        configs: files(view, SecretKind::Config, &settings.configs, kept)?
-            .into_iter()
-            .map(config)
-            .collect(),
-        ..ContainerSpec::default()
-    })
+    let (before, mut wanted) = (health(shown)?, health(settings)?);
+    if wanted != before {
+        // A shell command is shown with /bin/sh, but runs in the image's shell.
+        if wanted.test == before.test {
+            wanted.test = own.health.test;
+        }
+        own.health = wanted;
+    }
+    Ok(own)
 }
 
-fn mount(position: usize, it: &MountRequest) -> Result<Map<String, Value>, Problem> {
-    let mount = definition::mount(position, it)?;
-    // The options keep their spelling, because the template's ID depends on it.
-    Ok(match it.kind == Some(MountKind::Tmpfs) {
-        true => document::tmpfs_mount(&it.path, it.read_only, it.size_bytes, &it.options),
-        false => document::mount(&mount),
-    })
+/// A mount keeps the options with which its predecessor at that path creates a missing source.
+fn mount(
+    position: usize,
+    request: &MountRequest,
+    old: &[MountDefinition],
+) -> Result<MountDefinition, Problem> {
+    use MountDefinition::{Files, Tmpfs, Volume};
+    let mut new = definition::mount(position, request)?;
+    let old = old
+        .iter()
+        .find(|it| matches!(it, Volume { path, .. } | Files { path, .. } if *path == request.path));
+    match (&mut new, old) {
+        (Volume { volume, .. }, Some(Volume { volume: old, .. })) => {
+            *volume = VolumeDefinition { name: volume.name.take(), ..old.clone() };
+        }
+        (Files { create, .. }, Some(Files { create: old, .. })) => *create = *old,
+        (Tmpfs(tmpfs), _) => tmpfs.path.clone_from(&request.path),
+        _ => {}
+    }
+    Ok(new)
+}
+
+fn port(port: &ServicePortRequest) -> PublishedPort {
+    let (protocol, host_port) = (definition::protocol(port.protocol), port.host_port.unwrap_or(0));
+    let (address, among) = (Ipv4Addr::UNSPECIFIED, (host_port, host_port));
+    PublishedPort { protocol, port: port.port, address, among, taken: 0 }
 }
 
 /// Adds the labels that store settings. Refuses a label that already has another value.
-fn labels(settings: &ServiceSettings) -> Result<BTreeMap<String, String>, Problem> {
+fn labels(
+    mut old: BTreeMap<String, String>,
+    shown: &ServiceSettings,
+    settings: &ServiceSettings,
+) -> Result<BTreeMap<String, String>, Problem> {
     let mut labels = settings.labels.clone();
-    let values = [
-        ("min_ready", MIN_READY_LABEL, settings.min_ready.map(|count| count.to_string())),
-        ("drain_ms", DRAIN_LABEL, settings.drain_ms.map(|ms| format!("{ms}ms"))),
-    ];
-    for (field, label, value) in values {
+    let values = |it: &ServiceSettings| {
+        [
+            ("min_ready", MIN_READY_LABEL, it.min_ready.map(|count| count.to_string())),
+            ("drain_ms", DRAIN_LABEL, it.drain_ms.map(|ms| format!("{ms}ms"))),
+        ]
+    };
+    for ((field, label, value), (.., before)) in values(settings).into_iter().zip(values(shown)) {
+        let value =
+            if value == before && !labels.contains_key(label) { old.remove(label) } else { value };
         let Some(value) = value else { continue };
         if *labels.entry(label.to_owned()).or_insert_with(|| value.clone()) != value {
             return Err(Problem::contradiction(field, format!("differs from the label {label}")));
@@ -174,13 +166,12 @@ fn labels(settings: &ServiceSettings) -> Result<BTreeMap<String, String>, Proble
     Ok(labels)
 }
 
-/// Returns the ID and the target of each reference.
 fn files(
     view: &View,
     kind: SecretKind,
     references: &[FileReference],
     kept: &[Secret],
-) -> Result<Vec<(String, FileTarget)>, Problem> {
+) -> Result<Vec<SecretMount>, Problem> {
     let list = if kind == SecretKind::Secret { "secrets" } else { "configs" };
     let file = |(position, it): (usize, &FileReference)| {
         let removed = kept.iter().find(|old| old.kind() == kind && old.name == it.name);
@@ -189,21 +180,42 @@ fn files(
                 |error| Problem::of(&view.fleet, error).at(format!("{list}[{position}].name")),
             )?;
         let mode = it.mode.as_deref().and_then(|octal| u32::from_str_radix(octal, 8).ok());
-        let [uid, gid] = [it.uid, it.gid].map(|id| id.unwrap_or(0).to_string());
-        let name = it.path.as_ref().unwrap_or(&found.name).clone();
-        Ok((found.id.to_string(), FileTarget { name, uid, gid, mode: mode.or(Some(0o444)) }))
+        let [uid, gid] = [it.uid, it.gid].map(Option::unwrap_or_default);
+        let path = it.path.as_ref().unwrap_or(&found.name).clone();
+        Ok(SecretMount { secret: found.id, path, uid, gid, mode: mode.unwrap_or(0o444) })
     };
     references.iter().enumerate().map(file).collect()
 }
 
-fn policy(policy: &RolloutPolicy) -> UpdateConfig {
-    UpdateConfig {
-        parallelism: policy.parallelism.unwrap_or(1).into(),
-        delay: nanos(policy.delay_ms),
-        monitor: nanos(policy.monitor_ms),
-        max_failure_ratio: f64::from(policy.max_failure_permille.unwrap_or(0)) / 1000.0,
-        failure_action: word(&policy.on_failure.unwrap_or_default()),
-        order: word(&policy.order.unwrap_or_default()),
+fn policy(policy: &RolloutPolicy) -> UpdatePolicy {
+    let default = UpdatePolicy::default();
+    UpdatePolicy {
+        parallelism: policy.parallelism.unwrap_or(default.parallelism),
+        delay_ms: policy.delay_ms.unwrap_or(default.delay_ms),
+        monitor_ms: policy.monitor_ms.unwrap_or(default.monitor_ms),
+        max_failure_ratio: Permille(policy.max_failure_permille.unwrap_or(0)),
+        on_failure: match policy.on_failure.unwrap_or_default() {
+            RolloutFailureAction::Pause => FailureAction::Pause,
+            RolloutFailureAction::Continue => FailureAction::Continue,
+            RolloutFailureAction::Rollback => FailureAction::RollBack,
+        },
+        order: match policy.order.unwrap_or_default() {
+            RolloutOrder::StopFirst => UpdateOrder::StopFirst,
+            RolloutOrder::StartFirst => UpdateOrder::StartFirst,
+        },
+    }
+}
+
+fn restart(policy: &TaskRestartPolicy) -> TaskRestart {
+    TaskRestart {
+        condition: match policy.condition.unwrap_or_default() {
+            TaskRestartCondition::None => RestartCondition::Never,
+            TaskRestartCondition::OnFailure => RestartCondition::OnFailure,
+            TaskRestartCondition::Any => RestartCondition::Always,
+        },
+        delay_ms: policy.delay_ms.unwrap_or(TaskRestart::default().delay_ms),
+        max_attempts: policy.max_attempts,
+        window_ms: policy.window_ms,
     }
 }
 
@@ -227,8 +239,4 @@ fn check_volumes(
         }
     }
     Ok(())
-}
-
-fn nanos(millis: Option<u64>) -> Option<i64> {
-    millis.map(|it| it.cast_signed().saturating_mul(1_000_000))
 }

@@ -165,16 +165,21 @@ fn add_endpoint(fleet: &Fleet, endpoint: &Endpoint, all: &mut Objects) -> Result
     let is_applied = |id: ServiceId| fleet.extension(&Record::Service(id)).applied();
     for stored in fleet.services_of(id).filter(|it| is_applied(it.id)) {
         let key = Key::owned(Kind::Service, &endpoint.name, stored.name());
-        all.insert(key, service(fleet, id, stored.id, &stored.spec));
+        all.insert(key, service(fleet, id, stored.id, &stored.spec)?);
     }
     Ok(())
 }
 
-pub fn service(fleet: &Fleet, owner: EndpointId, id: ServiceId, spec: &ServiceSpec) -> Object {
-    let mut settings = json!(show::service_spec(fleet, owner, spec));
+pub fn service(
+    fleet: &Fleet,
+    owner: EndpointId,
+    id: ServiceId,
+    spec: &ServiceSpec,
+) -> Result<Object, Problem> {
+    let mut settings = json!(show::service_spec(fleet, owner, spec)?);
     settings["endpoint"] = json!(show::endpoint_name(fleet, owner));
     settings["name"] = json!(spec.name);
-    Object { record: Some(Record::Service(id)), settings }
+    Ok(Object { record: Some(Record::Service(id)), settings })
 }
 
 fn add_rules(fleet: &Fleet, owner: EndpointId, all: &mut Objects) {

@@ -12,9 +12,8 @@ use crate::errors::{Problem, ProblemKind};
 use crate::request::WriteRequest;
 use crate::services::settings;
 use crate::show;
-use berth_api_operations::services::{self, ServiceDefinition};
-use berth_docker_notation::service::request::ServiceRequest;
-use berth_model::service::{ServiceCommand, ServiceSpec};
+use berth_api_operations::services::{self, ResolvedService};
+use berth_model::service::{ServiceCommand, ServiceDefinition, ServiceSpec};
 use berth_model::view::ServiceSettings;
 use berth_model::{CommandBody, EndpointId, Record};
 use berth_scheduler::Fleet;
@@ -26,7 +25,7 @@ pub struct ServiceChange {
     at: String,
     owner: EndpointId,
     name: String,
-    spec: ServiceRequest,
+    spec: ServiceDefinition,
     /// The version into which the settings were merged.
     version: Option<u64>,
 }
@@ -60,20 +59,22 @@ async fn plan_one(
     let current = fleet.service_named(owner, &name);
     let key = Key::owned(Kind::Service, &endpoint, &name);
     if report.waiting.0.contains_key(&key)
-        || current.is_some_and(|it| show::service_spec(fleet, owner, &it.spec) == body)
+        || current
+            .is_some_and(|it| show::service_spec(fleet, owner, &it.spec).is_ok_and(|it| it == body))
     {
         return Ok(None);
     }
     let (context, view) = WriteRequest::read(call).scope(call, fleet, owner);
-    let spec = settings::spec(&view, &name, &body, current)?;
-    let definition = ServiceDefinition::new(&context, &view, current, spec.clone())
+    let spec = settings::define(&view, &name, &body, current)?;
+    let definition = ResolvedService::new(&context, &view, current, spec.clone())
         .map_err(|error| Problem::of(fleet, error))?;
     let planned = services::preview(&context, &view, definition).await;
     let planned = planned.map_err(|error| Problem::of(fleet, error))?;
-    let object =
-        |spec: &ServiceSpec| (key.clone(), export::service(fleet, owner, planned.id, spec));
-    let before: Objects = current.map(|it| object(&it.spec)).into_iter().collect();
-    let (_, mut wanted) = object(&planned.spec);
+    let object = |spec: &ServiceSpec| {
+        export::service(fleet, owner, planned.id, spec).map(|it| (key.clone(), it))
+    };
+    let before: Objects = current.map(|it| object(&it.spec)).transpose()?.into_iter().collect();
+    let (_, mut wanted) = object(&planned.spec)?;
     wanted.show_sets(scope.set.iter().filter(|_| current.is_none()).cloned().collect());
     let after = Objects::from([(key.clone(), wanted)]);
     let Some(mut change) = export::changes(&before, &after).remove(&key) else { return Ok(None) };

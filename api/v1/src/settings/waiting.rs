@@ -77,7 +77,8 @@ impl Waiting {
                 .endpoint_named(&it.endpoint)
                 .and_then(|owner| fleet.service_named(owner.id, &it.name));
             if current.is_none_or(|now| {
-                show::service_spec(fleet, now.meta.endpoint, &now.spec) != it.body
+                !show::service_spec(fleet, now.meta.endpoint, &now.spec)
+                    .is_ok_and(|now| now == it.body)
             }) {
                 waiting.add(Key::owned(Kind::Service, &it.endpoint, &it.name), reason.clone());
             }

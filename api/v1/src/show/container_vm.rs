@@ -74,7 +74,7 @@ pub fn container_vm_in_full(fleet: &Fleet, vm: &ContainerVm) -> ContainerVmView 
         mac_address: show_mac(nic.mac),
     });
     // No request can create a system VM.
-    let spec = (!vm.is_system_vm()).then(|| Box::new(spec::spec(fleet, vm)));
+    let spec = (!vm.is_system_vm()).then(|| spec::spec(fleet, vm)).flatten().map(Box::new);
     ContainerVmView { nics: nics.collect(), spec, ..container_vm(fleet, vm) }
 }
 

@@ -46,8 +46,10 @@ pub fn service(fleet: &Fleet, service: &Service) -> ServiceView {
 
 /// Like [`service`], with the settings.
 pub fn service_in_full(fleet: &Fleet, stored: &Service) -> ServiceView {
-    let spec = service_spec(fleet, stored.meta.endpoint, &stored.spec);
-    ServiceView { spec: Some(Box::new(spec)), ..service(fleet, stored) }
+    match service_spec(fleet, stored.meta.endpoint, &stored.spec) {
+        Ok(spec) => ServiceView { spec: Some(Box::new(spec)), ..service(fleet, stored) },
+        Err(error) => ServiceView { problem: Some(error.to_string()), ..service(fleet, stored) },
+    }
 }
 
 pub fn task(fleet: &Fleet, service: &Service, vm: &ContainerVm, task: &Task) -> TaskView {

@@ -3,15 +3,17 @@
 //! Default values are omitted, so that equal settings have one form, whichever API made them.
 
 use super::spec::protocol;
+use berth_docker_notation::Invalid;
 use berth_docker_notation::network::default_network;
-use berth_docker_notation::service::request::{ContainerSpec, ServiceRequest};
-use berth_docker_notation::service::{DRAIN_LABEL, MIN_READY_LABEL};
-use berth_docker_notation::volume::mounts::Mount;
-use berth_model::container::definition::{HealthDefinition, HealthTest};
+use berth_docker_notation::service::{DRAIN_LABEL, MIN_READY_LABEL, stored};
+use berth_model::container::definition::{
+    ContainerDefinition, HealthDefinition, HealthTest, MountDefinition,
+};
 use berth_model::network::Protocol;
 use berth_model::secret::{Secret, SecretKind, SecretMount};
 use berth_model::service::{
-    FailureAction, RestartCondition, ServiceSpec, TaskRestart, UpdateOrder, UpdatePolicy,
+    FailureAction, RestartCondition, ServiceDefinition, ServiceSpec, TaskRestart, UpdateOrder,
+    UpdatePolicy,
 };
 use berth_model::view::{
     FileReference, HealthCheckRequest, MountKind, MountRequest, RolloutFailureAction, RolloutOrder,
@@ -22,22 +24,25 @@ use berth_model::{EndpointId, NetworkId};
 use berth_scheduler::Fleet;
 use std::time::Duration;
 
-pub fn service_spec(fleet: &Fleet, owner: EndpointId, spec: &ServiceSpec) -> ServiceSettings {
-    let task = ServiceRequest::stored(&spec.document).task_template;
-    let mut settings = container(task.container_spec);
-    settings.image.clone_from(&spec.template.image_reference);
+pub fn service_spec(
+    fleet: &Fleet,
+    owner: EndpointId,
+    spec: &ServiceSpec,
+) -> Result<ServiceSettings, Invalid> {
+    let definition = stored::decode(spec)?;
+    let mounts = definition.container.storage.mounts.iter().cloned();
+    let mounts = mounts.map(|it| mount(it, &definition)).collect();
+    let mut settings = container(definition.container);
+    settings.mounts = mounts;
     settings.replicas = Some(spec.replicas);
     settings.labels = spec.labels.clone();
     settings.labels.retain(|name, _| name != MIN_READY_LABEL && name != DRAIN_LABEL);
     settings.min_ready = spec.min_ready;
     settings.drain_ms = unless(spec.drain_ms, ServiceSpec::DRAIN_MS);
-    let limits = task.resources.and_then(|it| it.limits).unwrap_or_default();
-    settings.cpu_millis = positive(limits.nano_cpus).map(|nano| nano.div_ceil(1_000_000));
-    settings.memory_bytes = positive(limits.memory_bytes);
-    for stored in task.networks {
+    for (target, aliases) in definition.networks {
         let mut network = ServiceNetworkRequest::default();
-        network.network = network_name(fleet, owner, &stored.target).unwrap_or(stored.target);
-        network.aliases = stored.aliases;
+        network.network = network_name(fleet, owner, &target).unwrap_or(target);
+        network.aliases = aliases;
         settings.networks.push(network);
     }
     settings.dns_round_robin = !spec.has_virtual_ip;
@@ -58,26 +63,24 @@ pub fn service_spec(fleet: &Fleet, owner: EndpointId, spec: &ServiceSpec) -> Ser
             SecretKind::Config => settings.configs.push(file(secret, "", mount)),
         }
     }
-    let placement = task.placement.unwrap_or_default();
-    settings.constraints = placement.constraints;
-    settings.spread =
-        placement.preferences.into_iter().map(|it| it.spread.spread_descriptor).collect();
+    (settings.constraints, settings.spread) = (definition.constraints, definition.spread);
     settings.max_per_host = spec.template.placement.max_per_host;
     (settings.update, settings.rollback) = (policy(&spec.update), policy(&spec.rollback));
     settings.restart = restart(&spec.template.restart);
-    settings
+    Ok(settings)
 }
 
-fn container(stored: ContainerSpec) -> ServiceSettings {
+fn container(container: ContainerDefinition) -> ServiceSettings {
+    let ContainerDefinition { image, labels, process, resources, health, .. } = container;
     let mut settings = ServiceSettings::default();
-    settings.health_check = stored.healthcheck.and_then(|it| health_check(it.decode().ok()?));
-    let mounts = stored.mounts.into_iter().map(|it| serde_json::from_value(it.into()));
-    settings.mounts = mounts.map(|it| mount(it.unwrap_or_default())).collect();
-    (settings.entrypoint, settings.command) = (stored.command, stored.args);
-    (settings.environment, settings.task_labels) = (stored.env, stored.labels);
-    settings.user = unless(stored.user, String::new());
-    let seconds = |ns: i64| u32::try_from(u64::try_from(ns).ok()?.div_ceil(1_000_000_000)).ok();
-    settings.stop_timeout_seconds = stored.stop_grace_period.and_then(seconds);
+    (settings.image, settings.task_labels) = (image, labels);
+    settings.health_check = health_check(health);
+    settings.entrypoint = process.entrypoint.unwrap_or_default();
+    (settings.command, settings.environment) = (process.command, process.environment);
+    settings.user = unless(process.user, String::new());
+    settings.stop_timeout_seconds = process.stop_timeout_seconds;
+    settings.cpu_millis = resources.cpu.map(|it| it.0);
+    settings.memory_bytes = resources.memory.map(|it| it.0);
     settings
 }
 
@@ -87,21 +90,23 @@ fn network_name(fleet: &Fleet, owner: EndpointId, target: &str) -> Option<String
     fleet.network(id).map(|it| it.name.clone()).or((id == bridge.id).then_some(bridge.name))
 }
 
-fn mount(stored: Mount) -> MountRequest {
-    let volume = stored.volume_options.unwrap_or_default();
-    let tmpfs = stored.tmpfs_options.unwrap_or_default();
+fn mount(defined: MountDefinition, service: &ServiceDefinition) -> MountRequest {
     let mut mount = MountRequest::default();
-    mount.kind = match stored.kind.as_deref() {
-        Some("volume") => None,
-        Some("tmpfs") => Some(MountKind::Tmpfs),
-        Some(_) | None => Some(MountKind::Files),
+    (mount.kind, mount.path, mount.source, mount.read_only) = match defined {
+        MountDefinition::Volume { path, volume, read_only, copy, subpath } => {
+            (mount.no_copy, mount.subpath) = (!copy, unless(subpath, String::new()));
+            (None, path, volume.name, read_only)
+        }
+        MountDefinition::Files { path, source, read_only, create: _ } => {
+            (Some(MountKind::Files), path, Some(source), read_only)
+        }
+        MountDefinition::Tmpfs(tmpfs) => {
+            let (read_only, size, options) =
+                stored::tmpfs_as_written(&tmpfs, &service.tmpfs_options);
+            (mount.size_bytes, mount.options) = (size.map(|it| it.0), options);
+            (Some(MountKind::Tmpfs), tmpfs.path, None, read_only)
+        }
     };
-    (mount.path, mount.source, mount.subpath) = (stored.target, stored.source, volume.subpath);
-    mount.read_only = stored.read_only == Some(true);
-    mount.no_copy = volume.no_copy == Some(true);
-    mount.size_bytes = positive(tmpfs.size_bytes);
-    mount.options = tmpfs.options.iter().flatten().map(|option| option.join("=")).collect();
-    mount.options.extend(tmpfs.mode.filter(|it| *it != 0).map(|mode| format!("mode={mode:o}")));
     mount
 }
 
@@ -163,9 +168,4 @@ fn restart(stored: &TaskRestart) -> Option<TaskRestartPolicy> {
 
 fn unless<T: PartialEq>(value: T, default: T) -> Option<T> {
     (value != default).then_some(value)
-}
-
-/// In Docker's notation, zero selects the default.
-fn positive(amount: Option<i64>) -> Option<u64> {
-    unless(u64::try_from(amount?).ok()?, 0)
 }

@@ -4,12 +4,12 @@
 //! come from its stored request, whichever API made it.
 
 use super::reservation::demand;
-use berth_docker_notation::container::request::{CreateRequest, HostConfig};
-use berth_docker_notation::container::{read_request, signal, tmpfs};
+use berth_docker_notation::container::{document, signal, stored_definition, tmpfs};
 use berth_docker_notation::network::host_gateway;
 use berth_docker_notation::network::nic::show_mac;
 use berth_model::container::NetworkMode;
 use berth_model::container::RESERVATION_LABEL;
+use berth_model::container::definition::{ContainerDefinition, HealthTest};
 
 use berth_model::guest::TmpfsMount;
 use berth_model::network::{LinkTarget, Nic, Protocol, PublishedPort};
@@ -27,12 +27,14 @@ use std::collections::BTreeMap;
 /// The highest `stop_timeout_seconds` that a request can have.
 const STOP_TIMEOUT_MAX: u32 = 86_400;
 
-pub fn spec(fleet: &Fleet, vm: &ContainerVm) -> ContainerVmOptions {
-    let (spec, confinement, stored) = (&vm.spec, vm.spec.confinement(), read_request(vm));
+/// Returns `None` if the stored request cannot be read, because a part of the settings would create
+/// another container.
+pub fn spec(fleet: &Fleet, vm: &ContainerVm) -> Option<ContainerVmOptions> {
+    let (spec, confinement, stored) =
+        (&vm.spec, vm.spec.confinement(), stored_definition(vm).ok()?);
     let mut options = ContainerVmOptions::from(base(fleet, vm));
     options.ha = ha(&mut options.base.labels);
-    let lenders = stored.host_config.as_ref().and_then(|it| it.volumes_from.as_ref());
-    let inherits = lenders.is_some_and(|it| !it.is_empty());
+    let inherits = !stored.storage.volumes_from.is_empty();
     options.mounts = spec.mounts().filter_map(|it| mount(fleet, spec, it, inherits)).collect();
     options.mounts.extend(confinement.tmpfs.iter().map(tmpfs));
     if let Some(attached) = spec.network.attachments() {
@@ -58,8 +60,8 @@ pub fn spec(fleet: &Fleet, vm: &ContainerVm) -> ContainerVmOptions {
     options.cpuset = text(&confinement.cpus);
     options.shm_bytes = Some(spec.shm_size.0);
     options.oom_score_adjustment = Some(confinement.oom_score_adjustment).filter(|it| *it != 0);
-    add_stored(&mut options, stored.host_config.unwrap_or_default());
-    options
+    add_stored(&mut options, stored);
+    Some(options)
 }
 
 fn base(fleet: &Fleet, vm: &ContainerVm) -> ContainerVmRequest {
@@ -130,29 +132,29 @@ fn demand_request(fleet: &Fleet, spec: &ContainerSpec) -> DemandRequest {
 }
 
 /// Adds the settings whose requested form the spec does not keep.
-fn add_stored(options: &mut ContainerVmOptions, host: HostConfig) {
-    options.privileged = host.privileged == Some(true);
-    options.capabilities_add = host.cap_add.unwrap_or_default();
-    options.capabilities_drop = host.cap_drop.unwrap_or_default();
-    (options.masked_paths, options.read_only_paths) = (host.masked_paths, host.readonly_paths);
-    options.device_rules = host.device_cgroup_rules.unwrap_or_default();
-    for mapping in host.devices.into_iter().flatten() {
+fn add_stored(options: &mut ContainerVmOptions, stored: ContainerDefinition) {
+    let confinement = stored.confinement;
+    options.privileged = confinement.privileged;
+    options.capabilities_add = confinement.capabilities_add;
+    options.capabilities_drop = confinement.capabilities_drop;
+    options.masked_paths = confinement.masked_paths;
+    options.read_only_paths = confinement.read_only_paths;
+    options.device_rules = confinement.device_rules;
+    for it in confinement.devices {
         let mut device = DeviceRequest::default();
-        device.source = mapping.path_on_host.unwrap_or_default();
-        device.path = mapping.path_in_container.as_deref().and_then(text);
-        device.permissions = mapping.cgroup_permissions.as_deref().and_then(text);
+        (device.source, device.path, device.permissions) =
+            (it.source, Some(it.path), Some(it.permissions));
         options.devices.push(device);
     }
-    for stored in host.ulimits.into_iter().flatten() {
+    for it in confinement.ulimits {
         let mut limit = UlimitRequest::default();
-        (limit.soft, limit.hard) = (stored.soft.try_into().ok(), stored.hard.try_into().ok());
-        limit.name = stored.name;
+        (limit.name, limit.soft, limit.hard) =
+            (document::ulimit_name(&it).to_owned(), it.soft, it.hard);
         options.ulimits.push(limit);
     }
-    let stored = host.log_config.unwrap_or_default();
     let mut log = LogRequest::default();
-    log.driver = stored.kind.as_deref().and_then(text).unwrap_or_else(|| "json-file".to_owned());
-    log.options = stored.config.unwrap_or_default();
+    log.driver = text(&stored.log.driver).unwrap_or_else(|| "json-file".to_owned());
+    log.options = stored.log.options;
     options.log = Some(log).filter(|log| log.driver != "json-file" || !log.options.is_empty());
 }
 
@@ -265,12 +267,11 @@ fn restart(policy: RestartPolicy) -> Option<RestartRequest> {
     Some(restart)
 }
 
-fn health_check(spec: &ContainerSpec, stored: &CreateRequest) -> Option<HealthCheckRequest> {
+fn health_check(spec: &ContainerSpec, stored: &ContainerDefinition) -> Option<HealthCheckRequest> {
     let mut check = HealthCheckRequest::default();
     let Some(health) = &spec.health else {
-        let test = stored.healthcheck.as_ref()?.test.as_ref()?;
         check.disabled = true;
-        return (!test.is_empty()).then_some(check);
+        return (stored.health.test != HealthTest::Inherited).then_some(check);
     };
     (check.command, check.retries) = (health.command.clone(), Some(health.retries));
     (check.interval_ms, check.timeout_ms) = (Some(health.interval_ms), Some(health.timeout_ms));

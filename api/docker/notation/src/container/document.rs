@@ -5,7 +5,7 @@
 use super::health::HealthcheckRequest;
 use super::{restart, tmpfs};
 use crate::network::{NONE, host_gateway, nic};
-use berth_model::container::confinement::UlimitResource;
+use berth_model::container::confinement::{Ulimit, UlimitResource};
 use berth_model::container::definition::{
     ConfinementDefinition, ContainerDefinition, LogDefinition, MountDefinition, NetworkDefinition,
     NicOptions, NicSelection, StorageDefinition, VolumeDefinition,
@@ -153,11 +153,6 @@ fn confinement_fields(confinement: &ConfinementDefinition) -> Map<String, Value>
             "CgroupPermissions": it.permissions,
         })
     });
-    let limit = |value: Option<u64>| value.map_or(json!(-1), Value::from);
-    let ulimits = ulimits.iter().map(|it| {
-        let name = UlimitResource::ALL.iter().find(|(_, resource)| *resource == it.resource);
-        json!({"Name": name.map(|it| it.0), "Soft": limit(it.soft), "Hard": limit(it.hard)})
-    });
     let mut fields = without_defaults(json!({
         "Init": init,
         "Privileged": privileged,
@@ -169,7 +164,7 @@ fn confinement_fields(confinement: &ConfinementDefinition) -> Map<String, Value>
         "Devices": Value::from_iter(devices),
         "DeviceCgroupRules": device_rules,
         "Sysctls": sysctls,
-        "Ulimits": Value::from_iter(ulimits),
+        "Ulimits": Value::from_iter(ulimits.iter().map(ulimit)),
         "PidsLimit": pids_limit,
         "CpusetCpus": cpus,
         "OomScoreAdj": oom_score_adjustment,
@@ -180,6 +175,19 @@ fn confinement_fields(confinement: &ConfinementDefinition) -> Map<String, Value>
         fields.extend(paths.as_ref().map(|it| (name.to_owned(), json!(it))));
     }
     fields
+}
+
+pub(crate) fn ulimit(limit: &Ulimit) -> Map<String, Value> {
+    let [soft, hard] = [limit.soft, limit.hard].map(|it| it.map_or(json!(-1), Value::from));
+    let members = [("Name", ulimit_name(limit).into()), ("Soft", soft), ("Hard", hard)];
+    Map::from_iter(members.map(|(name, value)| (name.to_owned(), value)))
+}
+
+pub fn ulimit_name(limit: &Ulimit) -> &'static str {
+    UlimitResource::ALL
+        .iter()
+        .find(|(_, resource)| *resource == limit.resource)
+        .map_or("", |it| it.0)
 }
 
 fn port_bindings(ports: &[PublishedPort]) -> BTreeMap<String, Vec<Value>> {

@@ -31,6 +31,7 @@ use super::network::nic;
 use super::time;
 use super::volume::{self, mounts};
 use berth_model::container::FinishedRun;
+use berth_model::container::definition::ContainerDefinition;
 
 use berth_model::network::DEFAULT_NETWORK;
 use berth_model::volume::Mount;
@@ -237,6 +238,22 @@ fn show_default_network(settings: &mut Value) {
 /// the Docker API.
 pub fn read_request(vm: &ContainerVm) -> CreateRequest {
     CreateRequest::read(checked_request(vm)).unwrap_or_default()
+}
+
+/// Decodes the parts of the stored request whose requested form the spec does not keep.
+pub fn stored_definition(vm: &ContainerVm) -> Result<ContainerDefinition, crate::Invalid> {
+    if vm.spec.docker_request.is_empty() {
+        return Ok(ContainerDefinition::default());
+    }
+    let request = CreateRequest::read(checked_request(vm))?;
+    let (storage, host) = (mounts::decode(&request)?, request.host_config.unwrap_or_default());
+    Ok(ContainerDefinition {
+        storage,
+        confinement: confinement::decode(&host)?,
+        health: request.healthcheck.unwrap_or_default().decode()?,
+        log: host.log_config.unwrap_or_default().into(),
+        ..ContainerDefinition::default()
+    })
 }
 
 /// Returns the container's stored Docker create request as JSON, after

@@ -59,7 +59,7 @@ pub fn options(stored: &TmpfsMount) -> Vec<String> {
     flags.into_iter().chain(values).flatten().collect()
 }
 
-fn of_mount(mount: &Mount) -> Result<TmpfsMount, Invalid> {
+pub(crate) fn of_mount(mount: &Mount) -> Result<TmpfsMount, Invalid> {
     let invalid = |text: &str| Err(mount.config_error(text));
     if mount.target.is_empty() {
         return invalid("field Target must not be empty");

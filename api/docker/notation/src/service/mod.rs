@@ -5,7 +5,8 @@
 //!                               └─► policy, ports ───────────────────────────► ServiceSpec
 //! ```
 //!
-//! `show`, [`task`], [`node`] and [`swarm`] render the responses.
+//! `show`, [`task`], [`node`] and [`swarm`] render the responses. [`stored`] converts between a
+//! stored spec and its typed definition.
 //!
 //! Guarantees: a template's ID depends neither on defaults that a client spells out, nor on the
 //! order of lists whose order has no meaning. A resent spec therefore restarts no task.
@@ -20,6 +21,7 @@ mod ports;
 pub mod request;
 mod secrets;
 mod show;
+pub mod stored;
 pub mod swarm;
 pub mod task;
 #[cfg(test)]

@@ -309,7 +309,7 @@ impl ServiceRequest {
         })
     }
 
-    /// Reads a stored spec for display. An unreadable spec is empty, so that lists still work.
+    /// Reads a stored spec for a list, in which an unreadable spec is empty.
     pub fn stored(document: &str) -> ServiceRequest {
         Self::decode(document).unwrap_or_default()
     }

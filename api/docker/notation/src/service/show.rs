@@ -21,6 +21,7 @@ pub fn passes(service: &Service, filters: &Filters) -> bool {
 
 pub fn show(fleet: &Fleet, service: &Service, with_defaults: bool) -> Value {
     let mut request = ServiceRequest::stored(&service.spec.document);
+    request.name.clone_from(&service.spec.name);
     // Earlier releases stored the policy as it was sent.
     request.task_template.restart_policy.iter_mut().for_each(RestartPolicy::complete);
     if with_defaults {

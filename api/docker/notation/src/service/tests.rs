@@ -296,3 +296,39 @@ fn settings_with_another_effect_cause_a_warning() {
         assert!(warnings.len() == 1 && warnings[0].contains(expected), "{path}: {warnings:?}");
     }
 }
+
+#[test]
+fn definition_has_every_option_of_a_task_and_keeps_the_stored_text() {
+    let mut spec = stack_service();
+    let more = json!({
+        "Env": ["B=2", "A=1"], "Command": ["env"], "Dir": "/srv", "User": "7", "Groups": ["8"], "TTY": true,
+        "OpenStdin": true, "ReadOnly": true, "Init": true, "Hostname": "web-{{.Task.Slot}}",
+        "StopSignal": "SIGINT", "StopGracePeriod": 0, "OomScoreAdj": 5, "CapabilityDrop": ["ALL"],
+        "Sysctls": {"net.core.somaxconn": "9"}, "Ulimits": [{"Name": "core", "Soft": 0, "Hard": -1}],
+        "DNSConfig": {"Nameservers": ["192.0.2.1"], "Search": ["a"], "Options": ["edns0"]},
+        "Mounts": [
+            {"Type": "volume", "Target": "/b", "VolumeOptions": {"Labels": {"a": "b"}}},
+            {"Type": "tmpfs", "Target": "/a/", "TmpfsOptions": {"Options": [["size", "1m"], ["noexec"]]}},
+        ],
+    });
+    let task = &mut spec["TaskTemplate"];
+    task["ContainerSpec"].as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+    task["LogDriver"] = json!({"Name": "local"});
+    task["Resources"]["Limits"]["Pids"] = json!(50);
+    let original = translate(spec).unwrap();
+    let definition = stored::decode(&original.spec).unwrap();
+    let encode =
+        |current| translate(stored::encode(definition.clone(), current).unwrap().document());
+    let copy = encode(None).unwrap();
+    assert_eq!(copy.description, original.description);
+    assert_eq!(stored::decode(&copy.spec).unwrap(), definition);
+    assert_eq!(encode(Some(&original.spec)).unwrap().spec, original.spec);
+}
+
+#[test]
+fn unreadable_document_is_an_error() {
+    let spec = translate(stack_service()).unwrap().spec;
+    for document in ["{".to_owned(), spec.document.replace("tmpfs", "cluster")] {
+        assert!(stored::decode(&ServiceSpec { document, ..spec.clone() }).is_err());
+    }
+}

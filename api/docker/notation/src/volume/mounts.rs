@@ -257,7 +257,7 @@ fn parse_bind_mount(mount: &Mount) -> Result<MountDefinition, Invalid> {
     })
 }
 
-fn parse_mount(mount: &Mount) -> Result<MountDefinition, Invalid> {
+pub(crate) fn parse_mount(mount: &Mount) -> Result<MountDefinition, Invalid> {
     if !matches!(mount.kind.as_deref(), Some("bind" | "volume")) {
         return Err(mount.config_error("mount type unknown"));
     }

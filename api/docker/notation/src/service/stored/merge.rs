@@ -1,4 +1,4 @@
-//! A three-way merge of service specs, which keeps the settings that a client cannot see.
+//! A three-way merge of service specs, which keeps the spelling of unchanged settings.
 
 use serde_json::Value;
 
