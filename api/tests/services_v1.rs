@@ -50,6 +50,16 @@ fn service_is_created_scaled_rolled_back_and_removed_only_by_its_tenant() {
         let scaled = shop.v1("POST /services/web/scale", json!({"replicas": 3})).await.expect(200);
         assert_eq!((&scaled["replicas"], &scaled["rollout"]), (&json!(3), &Value::Null));
         assert_eq!(shop.v1("POST /services/web/rollback", EMPTY).await.expect(200)["replicas"], 2);
+        let once = shop.with("idempotency-key", "restart");
+        let restarted = once.v1("POST /services/web/restart", EMPTY).await.expect(200);
+        assert_eq!(
+            (&restarted["spec"], &restarted["rollout"]["state"]),
+            (&web["spec"], &json!("updating"))
+        );
+        assert_eq!(
+            once.v1("POST /services/web/restart", EMPTY).await.expect(200)["version"],
+            restarted["version"]
+        );
         shop.v1("DELETE /services/web", EMPTY).await.expect(204);
         shop.v1("GET /services/web/tasks", EMPTY).await.expect(404);
     });

@@ -49,6 +49,15 @@ impl Client {
         self.write(Method::POST, &format!("{}/scale", service(name)), options, Some(&request)).await
     }
 
+    /// Replaces all tasks in a rolling update, and pulls the image if its tag has moved.
+    pub async fn restart_service(
+        &self,
+        name: &str,
+        options: &WriteOptions,
+    ) -> Result<ServiceView, ClientError> {
+        self.write(Method::POST, &format!("{}/restart", service(name)), options, None::<&()>).await
+    }
+
     /// Returns a service to its previous settings.
     pub async fn roll_back_service(
         &self,

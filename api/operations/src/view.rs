@@ -4,6 +4,7 @@
 use crate::OperationError;
 use crate::streams::StreamError;
 use berth_model::EndpointId;
+use berth_model::network::DEFAULT_NETWORK;
 use berth_model::stream::StreamRefusal;
 use berth_scheduler::Fleet;
 use std::sync::Arc;
@@ -142,9 +143,14 @@ impl View {
         let stored = self.fleet.networks_of(self.endpoint);
         let mut all = network::all(self.endpoint, stored, self.fleet.knows_networks());
         if self.is_swarm() {
-            // `docker stack deploy` accepts an existing network only if it has this scope.
-            for container_network in all.iter_mut().filter(|it| it.driver == network::EXTERNAL) {
-                container_network.scope = network::SWARM_SCOPE;
+            // `docker stack deploy` accepts an existing network only if it has this scope, and
+            // proxies ignore a virtual IP on any other.
+            for it in &mut all {
+                let has_services =
+                    it.name == DEFAULT_NETWORK && self.fleet.services_on(it.id).next().is_some();
+                if it.driver == network::EXTERNAL || has_services {
+                    it.scope = network::SWARM_SCOPE;
+                }
             }
         }
         all

@@ -129,3 +129,23 @@ fn services_secrets_and_configs_emit_events_of_the_scope_swarm() {
         );
     });
 }
+
+#[test]
+fn service_has_a_virtual_ip_on_bridge_only_while_it_has_ports() {
+    with_networks(1, |cell| async move {
+        prepare(&cell).await;
+        let mut web = spec("web", "busybox");
+        web["EndpointSpec"] = json!({"Ports": [{"TargetPort": 80}]});
+        cell.send("/services/create", web).await.expect(201);
+        let addresses =
+            async || cell.get("/services/web").await.expect(200)["Endpoint"]["VirtualIPs"].take();
+        let bridge = cell.get("/networks/bridge").await.expect(200);
+        assert_eq!(
+            (&addresses().await[0]["NetworkID"], &bridge["Scope"]),
+            (&bridge["Id"], &json!("swarm"))
+        );
+        update(&cell, &spec("web", "busybox")).await.expect(200);
+        assert_eq!(addresses().await, Value::Null);
+        assert_eq!(cell.get("/networks/bridge").await.expect(200)["Scope"], "local");
+    });
+}

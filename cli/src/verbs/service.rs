@@ -1,11 +1,12 @@
-//! `berth service`: scales, rolls back and deletes services.
+//! `berth service`: scales, restarts, rolls back and deletes services.
 
 use super::connection::Connection;
 use super::{get, output};
 use anyhow::{Context, Result};
+use berth_cli_base::progress;
 use berth_client::WriteOptions;
 
-/// Scale, roll back and delete services.
+/// Scale, restart, roll back and delete services.
 ///
 /// `berth apply`, `docker service` and `docker stack` create and update services. `berth get
 /// services` and `berth get tasks` show their progress.
@@ -20,6 +21,8 @@ pub enum Verb {
         /// Number of replicas.
         replicas: u32,
     },
+    /// Begin a rolling update that replaces all tasks, and pull the image if its tag has moved.
+    Restart(Target),
     /// Return a service to its previous settings.
     Rollback(Target),
     /// Delete a service and its tasks.
@@ -41,6 +44,12 @@ pub async fn run(verb: Verb) -> Result<()> {
         Verb::Scale { target: Target { service, connection }, replicas } => {
             let view = connection.client()?.scale_service(&service, replicas, &OPTIONS).await;
             let view = view.with_context(|| format!("service `{service}` was not scaled"))?;
+            get::print(&get::SERVICES, &view, connection.output)
+        }
+        Verb::Restart(Target { service, connection }) => {
+            let view = connection.client()?.restart_service(&service, &OPTIONS).await;
+            let view = view.with_context(|| format!("service `{service}` was not restarted"))?;
+            view.warnings.iter().for_each(|it| progress::line(&format!("warning: {it}")));
             get::print(&get::SERVICES, &view, connection.output)
         }
         Verb::Rollback(Target { service, connection }) => {

@@ -255,6 +255,12 @@ impl ServiceSpec {
 
     pub const DEADLINE_MS: u64 = 600_000;
 
+    /// A service with ports and no network has a virtual IP on `bridge`, as on Swarm's ingress
+    /// network. Proxies and scrapers skip a service without one.
+    pub fn has_virtual_ip_on_bridge(&self) -> bool {
+        self.has_virtual_ip && !self.ports.is_empty() && self.template.networks.is_empty()
+    }
+
     /// Reads [`DEADLINE_LABEL`], in which 0 means no deadline. Returns `None` if it is invalid.
     pub fn deadline_ms(&self) -> Option<u64> {
         let Some(text) = self.labels.get(DEADLINE_LABEL) else { return Some(Self::DEADLINE_MS) };

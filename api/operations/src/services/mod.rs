@@ -67,6 +67,9 @@ pub async fn store(
     }
     let PlannedService { id, spec, mut warnings, .. } =
         plan::plan(context, view, definition, Some(credentials)).await?;
+    if spec.has_virtual_ip_on_bridge() {
+        crate::networks::attaching::create_default(context, view).await?;
+    }
     if current.is_none() {
         submit(context, view, CREATE_STEP, ServiceCommand::Create { id, spec }).await?;
         return Ok((id, warnings));

@@ -28,6 +28,7 @@ use berth_model::view::{
 };
 use berth_model::{Access, CommandBody, Extension, Record, ServiceId};
 use berth_scheduler::Fleet;
+use serde_json::Value;
 
 const SUMMARY: &str = "Id, name, or `endpoint/name` where the name is not unique.";
 pub const SERVICE: Parameter = Parameter::path("service", PATTERN, SUMMARY, "web");
@@ -151,6 +152,20 @@ pub const OPERATIONS: &[Operation] = &[
     },
     Operation {
         verb: HttpMethod::Post,
+        path: "/v1/services/{service}/restart",
+        id: "restartService",
+        needs: RequiredAccess::Endpoint(Access::Operator),
+        tag: "services",
+        summary: "Replace all tasks in a rolling update. Pulls the image if its tag has moved.",
+        parameters: &[&[SERVICE], CHANGE],
+        body: None,
+        answers: &[ONE],
+        problems: OPERATION_PROBLEMS,
+        links: &[],
+        handler: handler!(restart),
+    },
+    Operation {
+        verb: HttpMethod::Post,
         path: "/v1/services/{service}/rollback",
         id: "rollBackService",
         needs: RequiredAccess::Endpoint(Access::Operator),
@@ -241,7 +256,7 @@ async fn put(call: Call) -> Result<HttpResponse, Problem> {
     let service = find(&call, &fleet)?;
     let (context, view) = WriteRequest::read(&call).scope(&call, &fleet, service.meta.endpoint);
     let version = expected_version(&call, &fleet, service)?.or(Some(service.version()));
-    if is_repeated(&call, &fleet, service).await? {
+    if is_repeated(&call, &fleet, service, call.body()?).await? {
         return respond(&call, service.id, StatusCode::OK, Vec::new());
     }
     let spec = settings::define(&view, service.name(), &request, Some(service))?;
@@ -250,23 +265,43 @@ async fn put(call: Call) -> Result<HttpResponse, Problem> {
 }
 
 async fn scale(call: Call) -> Result<HttpResponse, Problem> {
-    let (replicas, fleet) = (call.body::<ScaleRequest>()?.replicas, reading(&call).await?.fleet);
-    let service = find(&call, &fleet)?;
-    let (context, view) = WriteRequest::read(&call).scope(&call, &fleet, service.meta.endpoint);
+    let replicas = call.body::<ScaleRequest>()?.replicas;
+    change(&call, call.body()?, |it| it.replicas = replicas).await
+}
+
+async fn restart(call: Call) -> Result<HttpResponse, Problem> {
+    change(&call, Value::Null, |it| it.forced_updates = it.forced_updates.wrapping_add(1)).await
+}
+
+async fn change(
+    call: &Call,
+    body: Value,
+    edit: impl FnOnce(&mut ServiceDefinition),
+) -> Result<HttpResponse, Problem> {
+    let fleet = reading(call).await?.fleet;
+    let service = find(call, &fleet)?;
+    let (context, view) = WriteRequest::read(call).scope(call, &fleet, service.meta.endpoint);
     // The other settings are sent again, and must not overwrite a concurrent update.
-    let version = expected_version(&call, &fleet, service)?.or(Some(service.version()));
-    if replicas == service.spec.replicas || is_repeated(&call, &fleet, service).await? {
-        return respond(&call, service.id, StatusCode::OK, Vec::new());
+    let version = expected_version(call, &fleet, service)?.or(Some(service.version()));
+    let before = stored::decode(&service.spec)?;
+    let mut wanted = before.clone();
+    edit(&mut wanted);
+    if wanted == before || is_repeated(call, &fleet, service, body).await? {
+        return respond(call, service.id, StatusCode::OK, Vec::new());
     }
-    let spec = ServiceDefinition { replicas, ..stored::decode(&service.spec)? };
-    let updated = settings::store((&context, &view), Some(service), version, spec).await;
-    respond(&call, service.id, StatusCode::OK, updated.map_err(|error| call.problem(error))?.1)
+    let updated = settings::store((&context, &view), Some(service), version, wanted).await;
+    respond(call, service.id, StatusCode::OK, updated.map_err(|error| call.problem(error))?.1)
 }
 
 /// Whether an earlier attempt of this request has updated the service. The update's command depends on
 /// the current spec, so a retry may build another. An empty command therefore records the request itself.
-async fn is_repeated(call: &Call, fleet: &Fleet, service: &Service) -> Result<bool, Problem> {
-    let (write, body) = (WriteRequest::read(call), call.body::<serde_json::Value>()?);
+async fn is_repeated(
+    call: &Call,
+    fleet: &Fleet,
+    service: &Service,
+    body: Value,
+) -> Result<bool, Problem> {
+    let write = WriteRequest::read(call);
     let step = format!("update {} with {body}", service.id);
     if write.has_done(fleet, services::UPDATE_STEP) {
         return Ok(write.has_done(fleet, &step));

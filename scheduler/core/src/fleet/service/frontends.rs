@@ -7,6 +7,7 @@
 use crate::fleet::Fleet;
 use crate::fleet::network::leases::AddressLease;
 use crate::fleet::network::ports::host_port;
+use berth_model::network::DEFAULT_NETWORK;
 use berth_model::service::{Frontend, Service, VirtualAddress};
 use berth_model::{ContainerId, Network, NetworkId, PublishedPort, Rejection, ServiceId};
 use std::collections::BTreeMap;
@@ -33,6 +34,12 @@ impl Fleet {
         self.indexes.services.on_network(network).filter_map(|id| self.service(id))
     }
 
+    /// Returns `bridge` if the service has a nameless virtual IP there.
+    pub(super) fn port_network(&self, service: &Service) -> Option<&Network> {
+        let is_needed = self.has_safeguards() && service.spec.has_virtual_ip_on_bridge();
+        is_needed.then(|| self.network_named(service.meta.endpoint, DEFAULT_NETWORK))?
+    }
+
     /// Sets the service's addresses and ports to match its spec.
     pub(super) fn allocate_frontend(&mut self, service: &mut Service) -> Result<(), Rejection> {
         let mut addresses = BTreeMap::new();
@@ -54,6 +61,12 @@ impl Fleet {
                 }
                 addresses.insert(network.id, address);
             }
+        }
+        if let Some(network) = self.port_network(service).cloned() {
+            let kept = service.addresses.get(&network.id).copied();
+            let new = kept.is_none().then(|| self.allocate_address(&network)).flatten();
+            new.into_iter().for_each(|address| self.continue_after(network.id, address));
+            addresses.extend(kept.or(new).map(|address| (network.id, address)));
         }
         service.addresses = addresses;
         let request = |port: &PublishedPort| (port.protocol, port.port, port.among);
@@ -92,6 +105,15 @@ impl Fleet {
                 names: names.map(|name| name.to_lowercase()).collect(),
             }
         });
+        let on_bridge = service.addresses.iter().filter(|(id, _)| {
+            service.spec.has_virtual_ip_on_bridge()
+                && self.network(**id).is_some_and(Network::is_default)
+        });
+        let addresses = addresses.chain(on_bridge.map(|(&network, &address)| VirtualAddress {
+            network,
+            address: Some(address),
+            names: Vec::new(),
+        }));
         let ports = service.ports.iter().take(service.spec.ports.len());
         let ports = ports.map(|port| (host_port(port), port.port)).collect();
         Frontend { addresses: addresses.collect(), ports, alone: false }

@@ -42,7 +42,10 @@ impl Fleet {
         if kept.len() < old.len() {
             let mut service = before.clone();
             service.ports.truncate(before.spec.ports.len());
-            service.addresses.retain(|network, _| is_on(before, *network));
+            let bridge = self.port_network(before).map(|it| it.id);
+            service
+                .addresses
+                .retain(|network, _| is_on(before, *network) || bridge == Some(*network));
             add_needed(&mut service, before, &kept);
             self.set_old_frontends(at, id, kept);
             self.put_service(service);

@@ -153,6 +153,7 @@ impl Fleet {
         spec.labels.extend(labels.map(|(name, value)| (name.to_owned(), value)));
         if let Some([nic]) = spec.network.attachments().map(|own| &own.nics[..])
             && self.network(nic.network).is_some_and(Network::is_default)
+            && !service.addresses.contains_key(&nic.network)
         {
             spec.labels.insert(LOCAL_NETWORK_LABEL.to_owned(), nic.network.to_string());
         }
