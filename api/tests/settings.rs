@@ -15,7 +15,7 @@ fn settings() -> Value {
         ],
         "endpoints": [{
             "disk_limits": {"writes_per_second": 500},
-            "name": "team", "cold_boot": true, "privileged": true, "placement_labels": false,
+            "name": "team", "cold_boot": true, "privileged": true, "docker_socket": true, "placement_labels": false,
             "builder_cpu_millis": 2000, "image_store": "shared", "quota": {"container_vms": 9},
             "policy": {"clusters": ["east", "main"], "port_ranges": ["8000-8099"]},
         }],

@@ -39,7 +39,8 @@ pub fn requested(spec: &GuestSpec) -> Vec<Device> {
         | Mount::Unknown(_)
         | Mount::Volume(_)
         | Mount::Copy(_)
-        | Mount::Secret(_) => None,
+        | Mount::Secret(_)
+        | Mount::Socket(_) => None,
     });
     devices.collect()
 }

@@ -54,7 +54,9 @@ pub fn open_subpath(top: &Path, subpath: &str, is_files_volume: bool) -> Result<
 /// Returns the container's volume mounts, each with the fleet's record of the volume.
 pub fn mounts(spec: &GuestSpec) -> Result<Vec<(VolumeMount, Box<Volume>)>, AgentError> {
     let mounts = spec.volumes.iter().filter_map(|text| match Mount::read(text) {
-        Mount::Own(_) | Mount::Device(_) | Mount::Copy(_) | Mount::Secret(_) => None,
+        Mount::Own(_) | Mount::Device(_) | Mount::Copy(_) | Mount::Secret(_) | Mount::Socket(_) => {
+            None
+        }
         Mount::Unknown(_) => Some(Err(AgentError::new("cannot read a mount; run `berth assets`"))),
         Mount::Volume(mount) => Some(Ok(mount)),
     });

@@ -99,6 +99,10 @@ impl Endpoint {
         self.extension.privileged() || self.meta.labels.contains_key(PRIVILEGED_LABEL)
     }
 
+    pub fn allows_docker_socket(&self) -> bool {
+        self.extension.docker_socket()
+    }
+
     pub fn show_placement_labels(&mut self, shown: bool) {
         self.set_label(PLACEMENT_LABELS, (!shown).then(|| false.to_string()));
     }

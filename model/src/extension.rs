@@ -142,6 +142,8 @@ settings! {
     OutsideQuota: SAFEGUARDS for [Record::ContainerVm(_)];
     /// The next address is allocated after this one.
     LastAddress(Ipv4Addr): SAFEGUARDS for [Record::Network(_)];
+    /// The endpoint's containers may use the Docker socket.
+    DockerSocket: SAFEGUARDS for [Record::Endpoint(_)];
 }
 
 impl Setting {
@@ -282,6 +284,10 @@ impl Extension {
 
     pub fn outside_quota(&self) -> bool {
         self.get(SettingKind::OutsideQuota).is_some()
+    }
+
+    pub fn docker_socket(&self) -> bool {
+        self.get(SettingKind::DockerSocket).is_some()
     }
 
     pub fn last_address(&self) -> Option<Ipv4Addr> {

@@ -87,7 +87,8 @@ impl ContainerSpec {
             | Mount::Unknown(_)
             | Mount::Volume(_)
             | Mount::Device(_)
-            | Mount::Secret(_) => None,
+            | Mount::Secret(_)
+            | Mount::Socket(_) => None,
         })
     }
 }

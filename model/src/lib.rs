@@ -17,6 +17,7 @@ mod compat;
 pub mod container;
 pub mod disk_copy;
 pub mod docker_event;
+pub mod docker_socket;
 pub mod endpoint;
 pub mod endpoint_policy;
 pub mod event;

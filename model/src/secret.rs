@@ -166,7 +166,8 @@ impl SecretMount {
             | Mount::Unknown(_)
             | Mount::Volume(_)
             | Mount::Device(_)
-            | Mount::Copy(_) => None,
+            | Mount::Copy(_)
+            | Mount::Socket(_) => None,
         })
     }
 }

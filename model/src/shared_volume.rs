@@ -135,7 +135,8 @@ pub fn storage_links(mounts: &[String]) -> BTreeMap<VolumeId, StorageLink> {
         | Mount::Unknown(_)
         | Mount::Device(_)
         | Mount::Copy(_)
-        | Mount::Secret(_) => None,
+        | Mount::Secret(_)
+        | Mount::Socket(_) => None,
     });
     links.collect()
 }

@@ -16,6 +16,7 @@
 
 use crate::DiskDemand;
 use crate::container::device::Device;
+use crate::docker_socket::SocketMount;
 use crate::files::FileCopy;
 use crate::ids::{DatastoreId, EndpointId, Epoch, VolumeId};
 use crate::meta::Meta;
@@ -435,6 +436,7 @@ pub enum Mount {
     Device(Device),
     Copy(FileCopy),
     Secret(SecretMount),
+    Socket(SocketMount),
     /// An entry that this release cannot read. It is kept as it is, and fails every start.
     Unknown(String),
 }
@@ -476,6 +478,7 @@ impl Mount {
             .or_else(|_| serde_json::from_str(text).map(Mount::Device))
             .or_else(|_| serde_json::from_str(text).map(Mount::Copy))
             .or_else(|_| serde_json::from_str(text).map(Mount::Secret))
+            .or_else(|_| serde_json::from_str(text).map(Mount::Socket))
             .unwrap_or_else(|_| Mount::Unknown(text.to_owned()))
     }
 
@@ -486,6 +489,7 @@ impl Mount {
             Mount::Device(device) => serde_json::to_string(device),
             Mount::Copy(copy) => serde_json::to_string(copy),
             Mount::Secret(mount) => serde_json::to_string(mount),
+            Mount::Socket(mount) => serde_json::to_string(mount),
         };
         json.expect("mounts serialize to JSON")
     }
@@ -499,6 +503,7 @@ impl Mount {
             Mount::Device(device) => &device.path,
             Mount::Copy(copy) => &copy.path,
             Mount::Secret(mount) => &mount.path,
+            Mount::Socket(mount) => &mount.path,
         }
     }
 
@@ -511,7 +516,11 @@ impl Mount {
     /// Whether the mount is a device or a volume subpath. Both need feature level 4.
     pub fn is_device_or_subpath(&self) -> bool {
         match self {
-            Mount::Own(_) | Mount::Unknown(_) | Mount::Copy(_) | Mount::Secret(_) => false,
+            Mount::Own(_)
+            | Mount::Unknown(_)
+            | Mount::Copy(_)
+            | Mount::Secret(_)
+            | Mount::Socket(_) => false,
             Mount::Volume(mount) => !mount.subpath.is_empty(),
             Mount::Device(_) => true,
         }

@@ -18,6 +18,7 @@ use berth_model::cluster::host::{Accelerator, HostFacts, NumaNode, NumaNodes, Su
 use berth_model::container::device::DEVICES_LABEL;
 use berth_model::container::disk_limits::DISK_LIMITS_LABEL;
 use berth_model::disk_copy::COPIES_DISKS_LABEL;
+use berth_model::docker_socket::DOCKER_SOCKET_LABEL;
 use berth_model::file_disk::FILE_DISKS_LABEL;
 use berth_model::files::{CP_WHILE_STOPPED_LABEL, FILES_LABEL, WATCHERS_LABEL};
 use berth_model::migration::{MIGRATES_LABEL, MIRRORS_LABEL, MOVES_DISKS_LABEL};
@@ -151,6 +152,7 @@ impl FactsCollector {
         labels.insert(WATCHERS_LABEL.to_owned(), KNOWN.to_owned());
         labels.insert(FILE_DISKS_LABEL.to_owned(), KNOWN.to_owned());
         labels.insert(SECRET_FILES_LABEL.to_owned(), KNOWN.to_owned());
+        labels.insert(DOCKER_SOCKET_LABEL.to_owned(), KNOWN.to_owned());
         labels.insert(KEEPS_DISKS_LABEL.to_owned(), KNOWN.to_owned());
         labels.insert(CHECKS_LABEL.to_owned(), KNOWN.to_owned());
         labels.insert(COPIES_DISKS_LABEL.to_owned(), KNOWN.to_owned());

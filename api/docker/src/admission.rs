@@ -9,9 +9,9 @@ use super::error::DockerError;
 use super::peer::Peer;
 use super::routes::Endpoint;
 use super::upload::Upload;
-use berth_api_operations::Operations;
 use berth_api_operations::access::{self, Caller, Claim, Denied, RequiredAccess, Slot};
 use berth_api_operations::audit::{AuditRecord, LateOutcome};
+use berth_api_operations::{OperationError, Operations, docker_socket};
 use berth_model::Access;
 use berth_model::view::SYSTEM_ENDPOINT;
 use berth_scheduler::Consistency;
@@ -30,7 +30,11 @@ pub(super) async fn identify(
     peer: &Peer,
     request: &Request<Upload>,
     record: &mut AuditRecord,
-) -> Result<Caller, Denied> {
+) -> Result<Caller, DockerError> {
+    // A container's headers are ignored, so that a stolen token is of no use there.
+    if let Some(endpoint) = peer.socket_of {
+        return Ok(docker_socket::authorize(&docker.operations, endpoint).await?);
+    }
     let claim = Claim::read(&peer.connection, |name| header(request, name))?;
     let scheduler = &docker.operations.scheduler;
     record.set_connection(&scheduler.watch().borrow(), &peer.connection);
@@ -49,6 +53,9 @@ pub(super) async fn check_credential(
     peer: &Peer,
     request: &Request<Upload>,
 ) -> Result<(), Denied> {
+    if peer.socket_of.is_some() {
+        return Ok(());
+    }
     let claim = Claim::read(&peer.connection, |name| header(request, name))?;
     access::identify(&docker.operations.scheduler, claim, Consistency::Stale).await.map(drop)
 }
@@ -72,6 +79,11 @@ pub(super) fn admit(
     }
     if requested.is_some_and(|requested| requested != name) {
         return Err(Denied::OtherEndpoint.into());
+    }
+    if peer.socket_of.is_some() && !route.is_in_socket_view() {
+        let text = "the Docker socket of a container is a read-only view with lists, inspect and events; \
+                    for other requests, use a client outside the cell, or a pod";
+        return Err(OperationError::forbidden(text).into());
     }
     caller.may(RequiredAccess::Endpoint(route.access()))?;
     if name == SYSTEM_ENDPOINT && !serves_system(template) {

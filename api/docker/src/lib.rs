@@ -88,6 +88,12 @@ async fn bind(
 ) -> Result<(Serving, Arc<Operations>), ServeError> {
     let (stop, stopped) = watch::channel(false);
     shared.registries.get_or_init(|| options.registries);
+    shared.docker_socket.get_or_init(|| {
+        |operations, endpoint, connection| {
+            let docker = Arc::new(Docker { operations, endpoint: String::new() });
+            Box::pin(server::serve(connection, peer::Peer::container_of(endpoint), docker))
+        }
+    });
     let operations = Operations::new(shared.clone(), scheduler, tls.clone(), metrics, stopped);
     let docker = Arc::new(Docker { operations: operations.clone(), endpoint: options.endpoint });
     let has_tls = options.listener.tls;

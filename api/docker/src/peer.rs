@@ -1,6 +1,7 @@
 //! The client of a connection: its identity, and whether it is still connected.
 
 use berth_api_operations::access::Connection;
+use berth_model::EndpointId;
 use berth_wire::presence::Presence;
 use berth_wire::unauthenticated::UnauthenticatedPermit;
 use std::net::IpAddr;
@@ -12,6 +13,8 @@ use tokio::sync::OwnedSemaphorePermit;
 #[derive(Debug)]
 pub struct Peer {
     pub connection: Connection,
+    /// Set for a container that uses its Docker socket.
+    pub socket_of: Option<EndpointId>,
     /// Detects a client disconnect while the HTTP server owns the connection.
     presence: Presence,
     /// Permit against the server's connection limit. Held while anything serves this client, even
@@ -36,10 +39,23 @@ impl Peer {
         let address = socket.peer_addr().ok().map(|address| address.ip());
         Self {
             connection,
+            socket_of: None,
             presence,
             _connection_permit: connection_permit,
             unauthenticated_permit: Mutex::new(unauthenticated_permit),
             address,
+            tenant_slot: OnceLock::new(),
+        }
+    }
+
+    pub fn container_of(endpoint: EndpointId) -> Self {
+        Self {
+            connection: Connection::Anonymous,
+            socket_of: Some(endpoint),
+            presence: Presence::default(),
+            _connection_permit: None,
+            unauthenticated_permit: Mutex::new(None),
+            address: None,
             tenant_slot: OnceLock::new(),
         }
     }

@@ -123,6 +123,31 @@ pub enum Endpoint {
 }
 
 impl Endpoint {
+    /// Whether a container may call this operation through its Docker socket. SECURITY.md has this list too.
+    pub(crate) const fn is_in_socket_view(self) -> bool {
+        matches!(
+            self,
+            Endpoint::Ping
+                | Endpoint::Version
+                | Endpoint::Info
+                | Endpoint::Events
+                | Endpoint::ContainerList
+                | Endpoint::ContainerInspect
+                | Endpoint::ImageList
+                | Endpoint::ImageInspect
+                | Endpoint::NetworkList
+                | Endpoint::NetworkInspect
+                | Endpoint::VolumeList
+                | Endpoint::VolumeInspect
+                | Endpoint::NodeList
+                | Endpoint::NodeInspect
+                | Endpoint::ServiceList
+                | Endpoint::ServiceInspect
+                | Endpoint::TaskList
+                | Endpoint::TaskInspect
+        )
+    }
+
     /// Returns the role that a caller needs for this operation.
     pub const fn access(self) -> Access {
         match self {

@@ -128,7 +128,7 @@ async fn connection(
     }
 }
 
-async fn serve<S>(stream: S, peer: Peer, docker: Arc<Docker>)
+pub(super) async fn serve<S>(stream: S, peer: Peer, docker: Arc<Docker>)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {

@@ -28,6 +28,7 @@ mod compat;
 pub mod containers;
 mod context;
 pub mod controllers;
+pub mod docker_socket;
 mod error;
 pub mod event_publisher;
 

@@ -20,6 +20,8 @@ pub struct SharedState {
     pub limits: TenantLimits,
     /// The Docker API's listener. Set once the Docker API is listening.
     pub docker: OnceLock<Listener>,
+    /// Set by the Docker API.
+    pub docker_socket: OnceLock<crate::docker_socket::Server>,
     /// Allowed registries for endpoints without their own allow-list. Set from the Docker API's
     /// options, so that API must be served first. Unset or empty allows all registries.
     pub registries: OnceLock<Vec<String>>,

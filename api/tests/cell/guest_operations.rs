@@ -46,6 +46,7 @@ pub fn canned_output(operation: &GuestOperation) -> Vec<FromNode> {
         | GuestOperation::Export
         | GuestOperation::Files(_)
         | GuestOperation::Connect { .. }
+        | GuestOperation::Accept { .. }
         | GuestOperation::UnpackOffline { .. }
         | GuestOperation::PackChanges => {
             return Vec::new();

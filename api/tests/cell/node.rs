@@ -164,6 +164,7 @@ pub fn facts(number: usize, size: Size) -> HostFacts {
             ("number".to_owned(), number.to_string()),
             (VOLUMES_LABEL.to_owned(), KNOWN.to_owned()),
             (berth_model::secret::SECRET_FILES_LABEL.to_owned(), KNOWN.to_owned()),
+            (berth_model::docker_socket::DOCKER_SOCKET_LABEL.to_owned(), KNOWN.to_owned()),
             (berth_model::files::FILES_LABEL.to_owned(), KNOWN.to_owned()),
             (berth_model::container::disk_limits::DISK_LIMITS_LABEL.to_owned(), KNOWN.to_owned()),
             (berth_model::container::device::DEVICES_LABEL.to_owned(), KNOWN.to_owned()),

@@ -35,6 +35,9 @@ pub fn disk_limits_command(id: EndpointId, limits: DiskLimitsView) -> CommandBod
 
 /// Builds the command that changes the Docker settings that `body` has.
 pub fn docker_command(endpoint: &Endpoint, body: DockerSettings) -> CommandBody {
+    if body.docker_socket.is_some() {
+        return typed_docker_command(endpoint.id, body);
+    }
     let text = |number: Option<u64>| number.map(|number| Some(number.to_string()));
     let labels = [
         (PRIVILEGED_LABEL, body.privileged.map(|allowed| allowed.then(|| true.to_string()))),
@@ -53,6 +56,26 @@ pub fn docker_command(endpoint: &Endpoint, body: DockerSettings) -> CommandBody 
     let hidden = body.placement_labels.map(|shown| (!shown).then(|| false.to_string()));
     labels.extend(hidden.map(|value| (PLACEMENT_LABELS.to_owned(), value)));
     CommandBody::SetEndpointLabels { endpoint: endpoint.id, labels }
+}
+
+/// The newer settings have no label, and need a command that a cell in an upgrade may lack.
+fn typed_docker_command(id: EndpointId, body: DockerSettings) -> CommandBody {
+    let switches = [
+        (Setting::DockerSocket, body.docker_socket),
+        (Setting::Privileged, body.privileged),
+        (Setting::HiddenPlacementLabels, body.placement_labels.map(|shown| !shown)),
+    ];
+    let with = |state| switches.iter().filter(move |it| it.1 == Some(state)).map(|it| &it.0);
+    let values = [
+        body.builder_image.map(Setting::BuilderImage),
+        body.builder_cpu_millis.map(|it| Setting::BuilderCpu(MilliCpus(it))),
+        body.builder_memory_bytes.map(|it| Setting::BuilderMemory(Bytes(it))),
+    ];
+    CommandBody::ChangeSettings {
+        record: Record::Endpoint(id),
+        set: with(true).cloned().chain(values.into_iter().flatten()).collect(),
+        remove: with(false).map(Setting::kind).collect(),
+    }
 }
 
 /// An endpoint's defaults, its quota, and `cold_boot` if the client specified it.

@@ -13,6 +13,7 @@ use crate::power::log_to_console;
 use crate::source::{End, Poller};
 use crate::stdin::Stdin;
 use berth_model::container::exec::{FromExec, OUTPUT_WINDOW, ToExec, output_cost};
+use berth_model::container::guest_operation::GuestOperation;
 use berth_model::guest::{ExitCause, GuestToHost, StartFailure};
 use berth_model::stream::OutputStream;
 use rustix::io::Errno;
@@ -44,6 +45,8 @@ pub(super) struct ExecProcess {
     /// Whether the `Started` message for this exec has been sent to the node.
     started: bool,
     exit: Option<Exit>,
+    /// Set for [`GuestOperation::Accept`].
+    session: Option<u64>,
 }
 
 struct Exit {
@@ -60,13 +63,24 @@ impl Agent {
         let started = match message {
             ToExec::Start(process) => {
                 self.interfaces.before_process_start(&process);
-                self.start_exec(exec, |container, poller| {
+                self.start_exec(exec, None, |container, poller| {
                     container.start_exec(exec, &process, poller)
                 })
             }
-            ToExec::Errand(operation) => self.start_exec(exec, |container, poller| {
-                container.start_operation(exec, operation, poller)
-            }),
+            ToExec::Errand(operation) => {
+                let session = if let GuestOperation::Accept { session } = operation {
+                    Some(session)
+                } else {
+                    None
+                };
+                let is_stale = |it: &&mut ExecProcess| {
+                    it.session.zip(session).is_some_and(|(old, new)| old != new)
+                };
+                self.execs.values_mut().filter(is_stale).for_each(ExecProcess::detach);
+                self.start_exec(exec, session, |container, poller| {
+                    container.start_operation(exec, operation, poller)
+                })
+            }
             message @ (ToExec::Stdin(_)
             | ToExec::Eof
             | ToExec::Resize { .. }
@@ -98,6 +112,7 @@ impl Agent {
     fn start_exec(
         &mut self,
         exec: u32,
+        session: Option<u64>,
         start: impl FnOnce(&Process, &Poller) -> Result<Process, AgentError>,
     ) -> Result<(), StartFailure> {
         let refused = |text: &str| StartFailure { code: 128, text: text.to_string() };
@@ -116,6 +131,7 @@ impl Agent {
             detached: false,
             started: false,
             exit: None,
+            session,
         };
         self.execs.insert(exec, entry);
         Ok(())

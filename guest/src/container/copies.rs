@@ -25,7 +25,8 @@ pub fn of(spec: &GuestSpec) -> impl Iterator<Item = FileCopy> {
         | Mount::Unknown(_)
         | Mount::Volume(_)
         | Mount::Device(_)
-        | Mount::Secret(_) => None,
+        | Mount::Secret(_)
+        | Mount::Socket(_) => None,
     })
 }
 

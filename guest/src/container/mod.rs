@@ -17,6 +17,7 @@
 pub mod child_report;
 mod client_records;
 mod copies;
+mod docker_socket;
 mod exec_child;
 pub mod file_server;
 mod init;
@@ -43,6 +44,7 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 use rustix::pipe::{PipeFlags, fcntl_setpipe_size, pipe_with};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, kill_process_group, pidfd_open};
 use std::fs::File;
+use std::os::unix::net::UnixListener;
 
 /// Capacity of an exec's stdin and stdout pipes. Larger pipes mean fewer context switches between
 /// the agent and the process.
@@ -82,6 +84,7 @@ pub struct Process {
     /// Source paths of the files uploaded to the endpoint (pushed files) that the main process
     /// mounts as read-only copies.
     copies: Vec<String>,
+    docker_socket: Option<UnixListener>,
     terminal: bool,
     lines: LineBuffer,
     /// Whether the process was configured to accept stdin from the node.
@@ -97,6 +100,7 @@ pub enum StartResult {
 impl Process {
     /// Starts the container's main process.
     pub fn start(spec: &GuestSpec, poller: &Poller) -> Result<Process, AgentError> {
+        let docker_socket = docker_socket::listen(spec)?;
         let (agent_fds, child_fds) = connect(spec.process.stdio)?;
         let pid = syscalls::fork_into_namespaces().during(|| "fork the container's process")?;
         if pid == 0 {
@@ -104,7 +108,11 @@ impl Process {
         }
         drop(child_fds);
         let copies = copies::of(spec).map(|copy| copy.source).collect();
-        Ok(Process { copies, ..Process::new(pid, MAIN, spec.process.stdio, agent_fds, poller)? })
+        Ok(Process {
+            copies,
+            docker_socket,
+            ..Process::new(pid, MAIN, spec.process.stdio, agent_fds, poller)?
+        })
     }
 
     /// Starts an exec process in this process's namespaces.
@@ -129,7 +137,7 @@ impl Process {
     ) -> Result<Process, AgentError> {
         let stdio = Stdio::Pipes { stdin: true };
         self.fork_exec_child(number, stdio, poller, |main, child_fds| {
-            operation::run(operation, main, &self.copies, child_fds)
+            operation::run(operation, main, &self.copies, self.docker_socket.as_ref(), child_fds)
         })
     }
 
@@ -182,6 +190,7 @@ impl Process {
             stderr: register(End::Stderr, stderr)?,
             nfs_mounts: Vec::new(),
             copies: Vec::new(),
+            docker_socket: None,
             terminal,
             lines: LineBuffer::default(),
             wants_stdin,

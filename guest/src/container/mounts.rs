@@ -7,7 +7,7 @@
 
 use super::NfsMount;
 use super::copies::{self, DetachedCopy};
-use super::secrets::{self, DetachedSecret};
+use super::secrets::{self, DetachedFile};
 use super::volumes::{DetachedVolume, Volumes};
 use crate::error::{AgentError, ErrorContext as _};
 use crate::power::log_to_console;
@@ -66,7 +66,8 @@ pub fn enter(spec: &GuestSpec) -> Result<Vec<NfsMount>, AgentError> {
     let files = detached_host_files()?;
     let mut volumes = Volumes::take(spec)?;
     let copies = copies::take(spec)?;
-    let secrets = secrets::take(spec)?;
+    let mut singles = secrets::take(spec)?;
+    singles.extend(super::docker_socket::take(spec)?);
     let is_privileged = device_rules::is_privileged(spec);
     let has_own_mtab = fs::symlink_metadata(format!("{UPPER}{MOUNT_TABLE}")).is_ok();
     std::env::set_current_dir(ROOT).during(|| "enter the container's root")?;
@@ -86,13 +87,13 @@ pub fn enter(spec: &GuestSpec) -> Result<Vec<NfsMount>, AgentError> {
     // A failure to create /.dockerenv or /etc/mtab is only logged: a full disk must not prevent a
     // container from starting.
     docker_files(has_own_mtab).unwrap_or_else(|error| log_to_console(&error.text()));
-    for (path, source) in outer_first(mount_points(spec, &volumes, &copies, &secrets)) {
+    for (path, source) in outer_first(mount_points(spec, &volumes, &copies, &singles)) {
         match source {
             MountSource::Tmpfs(wanted) => mount_tmpfs(wanted)?,
             MountSource::Directory => make_directory(path)?,
             MountSource::Volume(volume) => volume.mount()?,
             MountSource::Copy(copy) => copy.mount()?,
-            MountSource::Secret(secret) => secret.mount()?,
+            MountSource::File(file) => file.mount()?,
         }
     }
     device_rules::requested(spec).iter().try_for_each(make_device)?;
@@ -120,14 +121,14 @@ enum MountSource<'a> {
     Directory,
     Volume(&'a DetachedVolume),
     Copy(&'a DetachedCopy),
-    Secret(&'a DetachedSecret),
+    File(&'a DetachedFile),
 }
 
 fn mount_points<'a>(
     spec: &'a GuestSpec,
     volumes: &'a Volumes,
     copies: &'a [DetachedCopy],
-    secrets: &'a [DetachedSecret],
+    files: &'a [DetachedFile],
 ) -> Vec<(&'a str, MountSource<'a>)> {
     let tmpfs = spec.confinement.tmpfs.iter();
     let tmpfs = tmpfs.map(|wanted| (wanted.path.as_str(), MountSource::Tmpfs(wanted)));
@@ -135,8 +136,8 @@ fn mount_points<'a>(
     let own = own.map(|path| (path.as_str(), MountSource::Directory));
     let taken = volumes.mounts.iter().map(|taken| (taken.path(), MountSource::Volume(taken)));
     let copies = copies.iter().map(|copy| (copy.path.as_str(), MountSource::Copy(copy)));
-    let secrets = secrets.iter().map(|it| (it.path.as_str(), MountSource::Secret(it)));
-    tmpfs.chain(own).chain(taken).chain(copies).chain(secrets).collect()
+    let files = files.iter().map(|it| (it.path.as_str(), MountSource::File(it)));
+    tmpfs.chain(own).chain(taken).chain(copies).chain(files).collect()
 }
 
 /// Sorts mounts by path depth. A mount hides everything below its path, so parents must be mounted

@@ -26,7 +26,7 @@ const FLAGS: MountFlags = MountFlags::NOSUID.union(MountFlags::NODEV);
 /// The data that the node has sent.
 pub type Received = BTreeMap<SecretId, Plaintext>;
 
-pub struct DetachedSecret {
+pub struct DetachedFile {
     pub path: String,
     mount: OwnedFd,
 }
@@ -62,13 +62,10 @@ fn write_files(
 }
 
 /// Clones a detached mount of each file, and removes the tmpfs from the caller's mount namespace.
-pub fn take(spec: &GuestSpec) -> Result<Vec<DetachedSecret>, AgentError> {
-    let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
+pub fn take(spec: &GuestSpec) -> Result<Vec<DetachedFile>, AgentError> {
     let mut secrets = Vec::new();
     for (position, SecretMount { path, .. }) in SecretMount::among(&spec.volumes).enumerate() {
-        let file = format!("{DIRECTORY}/{position}");
-        let mount = open_tree(CWD, file.as_str(), flags).during(|| format!("open {path}"))?;
-        secrets.push(DetachedSecret { path, mount });
+        secrets.push(DetachedFile::open(&format!("{DIRECTORY}/{position}"), path)?);
     }
     if !secrets.is_empty() {
         unmount(DIRECTORY, UnmountFlags::DETACH).during(|| format!("unmount {DIRECTORY}"))?;
@@ -76,7 +73,13 @@ pub fn take(spec: &GuestSpec) -> Result<Vec<DetachedSecret>, AgentError> {
     Ok(secrets)
 }
 
-impl DetachedSecret {
+impl DetachedFile {
+    pub fn open(file: &str, path: String) -> Result<Self, AgentError> {
+        let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
+        let mount = open_tree(CWD, file, flags).during(|| format!("open {path}"))?;
+        Ok(Self { path, mount })
+    }
+
     pub fn mount(&self) -> Result<(), AgentError> {
         let path = self.path.as_str();
         if !Path::new(path).exists() {

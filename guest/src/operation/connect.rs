@@ -47,7 +47,7 @@ pub fn relay(
 
 /// Copies through a buffer. `io::copy` would splice, which locks the pipe while it waits for the
 /// socket.
-fn copy(mut from: impl Read, mut to: impl Write) -> io::Result<()> {
+pub fn copy(mut from: impl Read, mut to: impl Write) -> io::Result<()> {
     let mut buffer = vec![0; BUFFER];
     loop {
         match from.read(&mut buffer)? {

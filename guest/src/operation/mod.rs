@@ -7,6 +7,7 @@
 //! Guarantees: no path resolves outside the container. A failure is either reported before any
 //! output, or ends the process with a message on stderr and a non-zero exit code.
 
+mod accept;
 mod changes;
 mod connect;
 mod export;
@@ -27,6 +28,7 @@ use rustix::fd::{AsRawFd as _, BorrowedFd, OwnedFd};
 use std::fs::File;
 use std::io::{Error, ErrorKind, Write as _};
 use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 pub use unpack::Properties;
 
@@ -36,10 +38,16 @@ const FAILED: u8 = 126;
 
 /// Performs the operation and exits the process. `copies` are the paths of the uploaded (pushed)
 /// files that the container has mounted as read-only copies.
-pub fn run(operation: GuestOperation, main: &OwnedFd, copies: &[String], fds: ChildFds) -> ! {
-    let prepared = connect(main, &fds).map_err(StartFailure::from).and_then(|()| {
+pub fn run(
+    operation: GuestOperation,
+    main: &OwnedFd,
+    copies: &[String],
+    socket: Option<&UnixListener>,
+    fds: ChildFds,
+) -> ! {
+    let prepared = connect(main, socket, &fds).map_err(StartFailure::from).and_then(|()| {
         syscalls::reset_signals();
-        prepare(operation, main, copies.to_vec())
+        prepare(operation, main, copies.to_vec(), socket)
     });
     let work = match prepared {
         Ok(work) => work,
@@ -68,7 +76,11 @@ pub fn run(operation: GuestOperation, main: &OwnedFd, copies: &[String], fds: Ch
 
 type Work = Box<dyn FnOnce() -> Result<(), AgentError>>;
 
-fn connect(main: &OwnedFd, fds: &ChildFds) -> Result<(), AgentError> {
+fn connect(
+    main: &OwnedFd,
+    socket: Option<&UnixListener>,
+    fds: &ChildFds,
+) -> Result<(), AgentError> {
     let ends = fds.stdio.as_ref().ok_or_else(|| {
         AgentError::new(
             "a guest operation cannot have a \
@@ -78,7 +90,8 @@ fn connect(main: &OwnedFd, fds: &ChildFds) -> Result<(), AgentError> {
     rustix::stdio::dup2_stdin(&ends[0]).during(|| "connect stdin")?;
     rustix::stdio::dup2_stdout(&ends[1]).during(|| "connect stdout")?;
     rustix::stdio::dup2_stderr(&ends[2]).during(|| "connect stderr")?;
-    let keep_open = [main.as_raw_fd(), fds.reports.as_raw_fd()];
+    let mut keep_open = vec![main.as_raw_fd(), fds.reports.as_raw_fd()];
+    keep_open.extend(socket.map(UnixListener::as_raw_fd));
     syscalls::close_all_but(&keep_open).during(|| "close the agent's descriptors")
 }
 
@@ -87,6 +100,7 @@ fn prepare(
     operation: GuestOperation,
     main: &OwnedFd,
     copies: Vec<String>,
+    socket: Option<&UnixListener>,
 ) -> Result<Work, StartFailure> {
     let enter = || syscalls::enter_namespaces(main).during(|| "enter the container's namespaces");
     match operation {
@@ -120,6 +134,17 @@ fn prepare(
                     unbuffered(rustix::stdio::stdin())?,
                     unbuffered(rustix::stdio::stdout())?,
                 )
+            }))
+        }
+        GuestOperation::Accept { .. } => {
+            enter()?;
+            let socket =
+                socket.ok_or_else(|| AgentError::new("the container has no Docker socket"))?;
+            let socket = socket.try_clone().during(|| "duplicate the socket")?;
+            let (input, out) =
+                (unbuffered(rustix::stdio::stdin())?, unbuffered(rustix::stdio::stdout())?);
+            Ok(Box::new(move || {
+                accept::relay_one(&socket, input, out).during(|| "relay the Docker socket")
             }))
         }
         GuestOperation::Files(operation) => {

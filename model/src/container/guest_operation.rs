@@ -52,6 +52,9 @@ pub enum GuestOperation {
         owner: Option<String>,
         mounts: Vec<OfflineMount>,
     },
+    /// Accepts one connection on the container's Docker socket, writes one byte, and then relays
+    /// the connection. Ends the operations of every other `session`, whose server may be gone.
+    Accept { session: u64 },
 }
 
 impl GuestOperation {

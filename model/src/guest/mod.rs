@@ -59,7 +59,7 @@ pub use crate::compat::in_guest::*;
 
 /// The range of protocol versions that this build supports.
 pub const PROTOCOL_MIN: u16 = 3;
-pub const PROTOCOL_MAX: u16 = 11;
+pub const PROTOCOL_MAX: u16 = 12;
 /// The first guest protocol version whose agents support the `Halt` message.
 pub const HALTS_SINCE: u16 = 4;
 /// The first guest protocol version whose agents slew the clock on a `Clock` message while their
@@ -85,6 +85,8 @@ pub const WATCHERS_SINCE: u16 = 10;
 pub const FILE_DISKS_SINCE: u16 = 10;
 /// The first guest protocol version whose agents mount secrets and configs.
 pub const SECRETS_SINCE: u16 = 11;
+/// The first guest protocol version whose agents provide the Docker socket.
+pub const DOCKER_SOCKET_SINCE: u16 = 12;
 
 /// Name of the virtio-serial port that carries the messages between the node and the guest agent.
 pub const AGENT_PORT: &str = "berth.agent";

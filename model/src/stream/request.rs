@@ -252,7 +252,8 @@ impl StreamRequest {
     /// Returns the first protocol version that supports this request.
     pub const fn since(&self) -> u16 {
         match self {
-            StreamRequest::Disks { .. } => 9,
+            StreamRequest::Disks { .. }
+            | StreamRequest::Errand { errand: GuestOperation::Accept { .. }, .. } => 9,
             StreamRequest::Volumes { ask: VolumeStreamRequest::Work { volume, .. }, .. }
                 if brings_back(volume) =>
             {

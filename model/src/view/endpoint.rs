@@ -26,6 +26,9 @@ pub struct EndpointView {
     /// Whether new containers may use `--privileged`. See `PATCH /v1/endpoints/{endpoint}/docker`.
     #[serde(default)]
     pub privileged: bool,
+    /// Whether containers may mount the Docker socket. See `PATCH /v1/endpoints/{endpoint}/docker`.
+    #[serde(default)]
+    pub docker_socket: bool,
     /// The image of the builder VM. See `PATCH /v1/endpoints/{endpoint}/docker`.
     #[serde(default)]
     pub builder_image: String,
@@ -207,6 +210,10 @@ pub struct DockerSettings {
     /// guest kernel. False by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub privileged: Option<bool>,
+    /// Whether containers may mount /var/run/docker.sock, as a read-only view of the endpoint.
+    /// False by default. A change also applies to running containers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub docker_socket: Option<bool>,
     /// The image of the builder VM. It must have `dockerd` and `sh`. `docker:29-dind` by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = bounds::IMAGE_MAX), regex(pattern = bounds::IMAGE))]

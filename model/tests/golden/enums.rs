@@ -92,6 +92,7 @@ fn guest_operation_encodings_are_stable() {
             owner: None,
             mounts: vec![OfflineMount { path: path(), access: Tmpfs }],
         },
+        GuestOperation::Accept { session: 7 },
     ];
     let requests = [
         StoreRequest::List { paths: vec![path()], pushed_only: true },

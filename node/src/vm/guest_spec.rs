@@ -42,11 +42,11 @@ pub fn guest_spec(settings: &VmSettings, log_limit: Bytes) -> GuestSpec {
     }
 }
 
-/// Returns the guest's mounts. An inspection of a stopped container gets no secrets or configs.
+/// Returns the guest's mounts. An inspection of a stopped container gets no secrets, configs or socket.
 pub fn mounts(settings: &VmSettings) -> Vec<String> {
     let mut mounts = settings.order.spec.volumes.clone();
     if settings.visits.is_some() {
-        mounts.retain(|text| !matches!(Mount::read(text), Mount::Secret(_)));
+        mounts.retain(|text| !matches!(Mount::read(text), Mount::Secret(_) | Mount::Socket(_)));
     }
     mounts
 }

@@ -106,6 +106,7 @@ fn mounts(view: &View, filter: &str, vm: &ContainerVm) -> bool {
         Mount::Volume(mount) => mount.path == filter || Some(mount.volume) == named,
         Mount::Copy(copy) => copy.path == filter || copy.source == filter,
         Mount::Device(_) | Mount::Secret(_) => false,
+        Mount::Socket(it) => it.path == filter || it.source == filter,
     })
 }
 

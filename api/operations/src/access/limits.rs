@@ -18,13 +18,15 @@ const DELAY_MAX: Duration = Duration::from_secs(2);
 
 /// Per-endpoint rate limit for requests whose cost grows with the size of the cell.
 const COSTLY_PER_SECOND: u32 = 10;
+const SOCKET_PER_SECOND: u32 = 200;
 
-/// Selects which of an endpoint's requests a rate limit counts: all requests, or only the costly
-/// ones.
+/// Selects which of an endpoint's requests a rate limit counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Requests {
     All,
     Costly,
+    /// Requests through the Docker socket have their own limit, so that they cannot lock out the users.
+    Socket,
 }
 
 /// A kind of replica resource that is limited per endpoint.
@@ -66,7 +68,15 @@ impl TenantLimits {
     /// Applies the per-endpoint rate limit for requests whose cost grows with the size of the cell.
     /// Every endpoint has this limit.
     pub async fn pace_costly(&self, endpoint: EndpointId) -> Result<(), Denied> {
-        let delay = self.delay((endpoint, Requests::Costly), COSTLY_PER_SECOND, Instant::now())?;
+        self.pace((endpoint, Requests::Costly), COSTLY_PER_SECOND).await
+    }
+
+    pub(crate) async fn pace_socket(&self, endpoint: EndpointId) -> Result<(), Denied> {
+        self.pace((endpoint, Requests::Socket), SOCKET_PER_SECOND).await
+    }
+
+    async fn pace(&self, key: (EndpointId, Requests), per_second: u32) -> Result<(), Denied> {
+        let delay = self.delay(key, per_second, Instant::now())?;
         if !delay.is_zero() {
             tokio::time::sleep(delay).await;
         }

@@ -97,6 +97,7 @@ fn offline_mounts(fleet: &Fleet, vm: &ContainerVm) -> Vec<OfflineMount> {
         Mount::Volume(mount) => Some((mount.path, OfflineAccess::Direct)),
         Mount::Copy(copy) => Some((copy.path, OfflineAccess::ReadOnly)),
         Mount::Secret(mount) => Some((mount.path, OfflineAccess::ReadOnly)),
+        Mount::Socket(mount) => Some((mount.path, OfflineAccess::ReadOnly)),
         Mount::Own(_) | Mount::Unknown(_) | Mount::Device(_) => None,
     });
     let tmpfs =

@@ -157,6 +157,7 @@ pub async fn resolve(
         NewContainer { id, name: request.name.unwrap_or_default(), spec, labels, reservation };
     let extension = is_privileged.then_some(Setting::Privileged).into_iter().collect();
     warnings.extend(mounts.restore_warning(view));
+    warnings.extend(crate::docker_socket::check_mounts(view, &mounts.texts())?);
     Ok(PlannedContainer { new, warnings, image: image.clone(), mounts, extension })
 }
 

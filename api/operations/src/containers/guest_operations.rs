@@ -154,6 +154,7 @@ pub async fn request_reply<T: guest_replies::GuestReply>(
         | GuestOperation::Export
         | GuestOperation::Files(_)
         | GuestOperation::Connect { .. }
+        | GuestOperation::Accept { .. }
         | GuestOperation::PackChanges => String::new(),
     };
     let (_sender, mut receiver) = open(context, target, operation).await?.split();

@@ -84,6 +84,9 @@ impl MountPlan {
         let requested = mounts::resolve(definition.storage.clone())?;
         let mounts = binds::resolve(context, view, &requested.binds).await?;
         let mut planned = MountPlan { mounts, ..MountPlan::default() };
+        planned
+            .mounts
+            .extend(requested.sockets.into_iter().map(|it| (it.path.clone(), Mount::Socket(it))));
         for (path, mount_request) in requested.volumes {
             let found = create::find(view, &mount_request.volume)?;
             match bind::of(found.map_or(&mount_request.volume.options, |found| &found.options)) {
@@ -254,8 +257,8 @@ impl MountPlan {
             let mount = match mount {
                 Mount::Volume(mount) => mount,
                 Mount::Device(_) | Mount::Secret(_) => continue,
-                Mount::Copy(copy) => {
-                    self.mounts.insert(copy.path.clone(), Mount::Copy(copy));
+                Mount::Copy(_) | Mount::Socket(_) => {
+                    self.mounts.insert(mount.path().to_owned(), mount);
                     continue;
                 }
                 Mount::Unknown(_) => {
@@ -310,7 +313,8 @@ impl MountPlan {
             | Mount::Unknown(_)
             | Mount::Device(_)
             | Mount::Copy(_)
-            | Mount::Secret(_) => None,
+            | Mount::Secret(_)
+            | Mount::Socket(_) => None,
         });
         let fixed = existing.filter(|volume| !relocation::is_movable(fleet, volume));
         let is_reached = |datastore| fleet.clusters_at(datastore).any(|id| id == default);

@@ -7,6 +7,7 @@
 use super::tasks;
 use crate::access::Caller;
 use crate::controllers::driver::{Controller, PAUSE_AFTER_PANIC, Pass, PassError};
+use crate::docker_socket::controller::DockerSockets;
 use crate::task_template::sample_task;
 use crate::{Cause, Context, ErrorKind, OperationError, Operations, View, clock};
 use berth_model::command::Principal;
@@ -67,7 +68,11 @@ impl Operations {
             sweep: Instant::now(),
             jobs: FuturesUnordered::new(),
         };
-        self.controllers.services_started.call_once(|| self.controllers.spawn(create));
+        self.controllers.services_started.call_once(|| {
+            self.controllers.spawn(create);
+            let operations = Arc::clone(self);
+            self.controllers.spawn(move |_| DockerSockets::new(operations.clone()));
+        });
     }
 }
 

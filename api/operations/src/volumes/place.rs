@@ -10,6 +10,7 @@
 use super::create::PlannedVolume;
 use crate::{OperationError, View};
 use berth_model::container::device::DEVICES_LABEL;
+use berth_model::docker_socket::{DOCKER_SOCKET_LABEL, SocketMount};
 use berth_model::secret::{SECRET_FILES_LABEL, SecretMount};
 use berth_model::volume::{KNOWN, Mount, StorePlace, VOLUMES_LABEL};
 use berth_model::{
@@ -137,6 +138,8 @@ pub fn reaches(fleet: &Fleet, host: &Host, spec: &ContainerSpec) -> bool {
         && (host.facts.labels.contains_key(DEVICES_LABEL) || !spec.mounts().any(is_newer))
         && (host.facts.labels.contains_key(SECRET_FILES_LABEL)
             || SecretMount::among(&spec.volumes).next().is_none())
+        && (host.facts.labels.contains_key(DOCKER_SOCKET_LABEL)
+            || SocketMount::among(&spec.volumes).next().is_none())
         && datastores.all(|id| host.facts.datastores.contains_key(&id))
 }
 

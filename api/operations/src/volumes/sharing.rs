@@ -97,7 +97,8 @@ fn written(vm: &ContainerVm) -> impl Iterator<Item = VolumeMount> {
         | Mount::Unknown(_)
         | Mount::Device(_)
         | Mount::Copy(_)
-        | Mount::Secret(_) => None,
+        | Mount::Secret(_)
+        | Mount::Socket(_) => None,
     })
 }
 
@@ -130,6 +131,7 @@ pub fn check_offline_access(
         | GuestOperation::Export
         | GuestOperation::Files(_)
         | GuestOperation::Connect { .. }
+        | GuestOperation::Accept { .. }
         | GuestOperation::PackChanges => return Ok(()),
     };
     let path = berth_docker_notation::volume::mounts::clean(path);

@@ -89,6 +89,7 @@ pub fn with_defaults(endpoint: &Endpoint, mut body: EndpointBody) -> EndpointBod
     let (docker, builder) = (&mut body.docker, blank.builder());
     docker.placement_labels.get_or_insert(blank.shows_placement_labels());
     docker.privileged.get_or_insert(blank.allows_privileged());
+    docker.docker_socket.get_or_insert(blank.allows_docker_socket());
     docker.builder_cpu_millis.get_or_insert(builder.cpu.0);
     docker.builder_memory_bytes.get_or_insert(builder.memory.0);
     docker.builder_image.get_or_insert(builder.image);
@@ -137,6 +138,7 @@ fn changed(endpoint: &Endpoint, mut docker: DockerSettings) -> DockerSettings {
     let builder = endpoint.builder();
     docker.placement_labels.take_if(|it| *it == endpoint.shows_placement_labels());
     docker.privileged.take_if(|it| *it == endpoint.allows_privileged());
+    docker.docker_socket.take_if(|it| *it == endpoint.allows_docker_socket());
     docker.builder_image.take_if(|it| *it == builder.image);
     docker.builder_cpu_millis.take_if(|it| *it == builder.cpu.0);
     docker.builder_memory_bytes.take_if(|it| *it == builder.memory.0);

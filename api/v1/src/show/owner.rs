@@ -76,6 +76,7 @@ pub fn endpoint(fleet: &Fleet, endpoint: &Endpoint) -> EndpointView {
         cold_boot: endpoint.boots_cold(),
         placement_labels: endpoint.shows_placement_labels(),
         privileged: endpoint.allows_privileged(),
+        docker_socket: endpoint.allows_docker_socket(),
         builder_image: endpoint.builder().image,
         builder_cpu_millis: endpoint.builder().cpu.0,
         builder_memory_bytes: endpoint.builder().memory.0,

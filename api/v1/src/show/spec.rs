@@ -169,6 +169,7 @@ fn mount(
     mount.path = stored.path().to_owned();
     (mount.kind, mount.source, mount.read_only) = match stored {
         Mount::Own(_) | Mount::Unknown(_) | Mount::Device(_) | Mount::Secret(_) => return None,
+        Mount::Socket(it) => (Some(MountKind::Files), Some(it.source), it.read_only),
         Mount::Copy(copy) => (Some(MountKind::Files), Some(copy.source), true),
         Mount::Volume(stored) => {
             let volume = fleet.volume(stored.volume)?;

@@ -258,6 +258,7 @@ async fn set_policy(
     let mut settings = DockerSettings::default();
     settings.placement_labels = defaults.placement_labels;
     settings.privileged = defaults.privileged;
+    settings.docker_socket = defaults.docker_socket;
     settings.builder_image.clone_from(&defaults.builder_image);
     settings.builder_cpu_millis = defaults.builder_cpus;
     settings.builder_memory_bytes = defaults.builder_memory;

@@ -29,6 +29,10 @@ pub struct Defaults {
     /// guest kernel, and none on the host.
     #[arg(long, value_name = "ALLOWED")]
     pub privileged: Option<bool>,
+    /// Let containers mount /var/run/docker.sock as a read-only view of the endpoint, for a proxy or
+    /// a scraper. The view shows the environment variables of all its containers.
+    #[arg(long, value_name = "ALLOWED")]
+    pub docker_socket: Option<bool>,
     /// Image of the VM that runs `docker build`. It must have dockerd and sh. The default is
     /// docker:29-dind.
     #[arg(long, value_name = "IMAGE")]

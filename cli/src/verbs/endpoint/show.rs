@@ -80,6 +80,7 @@ fn settings(
         ("cold boot", endpoint.cold_boot.to_string()),
         ("placement labels", endpoint.placement_labels.to_string()),
         ("privileged containers", endpoint.privileged.to_string()),
+        ("Docker socket", endpoint.docker_socket.to_string()),
         ("builder image", endpoint.builder_image.clone()),
         ("builder CPUs", units::cpus(endpoint.builder_cpu_millis)),
         ("builder memory", units::bytes(endpoint.builder_memory_bytes)),

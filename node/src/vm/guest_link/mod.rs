@@ -29,10 +29,11 @@ mod outbound;
 
 use super::exec::{ExecReceivers, ExecSink, ExecSinks};
 use berth_model::container::exec::ToExec;
+use berth_model::docker_socket::SocketMount;
 use berth_model::guest::{
-    CLOCKS_SINCE, DEVICES_SINCE, ExitStatus, FILE_DISKS_SINCE, FILES_SINCE, GuestNics, GuestStatus,
-    HostToGuest, NICS_SINCE, PROTOCOL_MAX, PROTOCOL_MIN, SECRETS_SINCE, SHARED_VOLUMES_SINCE,
-    StartFailure, VOLUMES_SINCE,
+    CLOCKS_SINCE, DEVICES_SINCE, DOCKER_SOCKET_SINCE, ExitStatus, FILE_DISKS_SINCE, FILES_SINCE,
+    GuestNics, GuestStatus, HostToGuest, NICS_SINCE, PROTOCOL_MAX, PROTOCOL_MIN, SECRETS_SINCE,
+    SHARED_VOLUMES_SINCE, StartFailure, VOLUMES_SINCE,
 };
 use berth_model::handover::AgentLink;
 use berth_model::migration::MigrationNumber;
@@ -363,6 +364,11 @@ impl GuestLinkTask {
         }
         if self.is_older_than(SECRETS_SINCE) && SecretMount::among(mounts).next().is_some() {
             return Some(OLDER_THAN_SECRETS);
+        }
+        if self.is_older_than(DOCKER_SOCKET_SINCE) && SocketMount::among(mounts).next().is_some() {
+            return Some(
+                "the guest agent is too old for the Docker socket; run `berth assets` on the host and restart the node",
+            );
         }
         let has_nics = !self.nics.is_empty();
         (self.is_older_than(NICS_SINCE) && has_nics).then_some(OLDER_THAN_NETWORKS)

@@ -333,6 +333,7 @@ fn without_each_constraint(query: &PlacementQuery<'_>) -> Vec<(Demand, Delta, Re
             DISK_LIMITS_LABEL,
             FILE_DISKS_LABEL,
             berth_model::secret::SECRET_FILES_LABEL,
+            berth_model::docker_socket::DOCKER_SOCKET_LABEL,
         ]
         .contains(&name.as_str())
     };

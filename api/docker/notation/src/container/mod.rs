@@ -304,6 +304,7 @@ pub fn volumes(vm: &ContainerVm, context: &InspectContext<'_>) -> Vec<Value> {
             Mount::Volume(mount) => mount,
             Mount::Copy(copy) => return Some(bind(&copy.source, &copy.path, true)),
             Mount::Own(_) | Mount::Unknown(_) | Mount::Device(_) | Mount::Secret(_) => return None,
+            Mount::Socket(it) => return Some(bind(&it.source, &it.path, it.read_only)),
         };
         let (found, source) = context.volumes.iter().find(|(found, _)| found.id == mount.volume)?;
         let pushed = mount.pushed_path().filter(|_| found.holds_pushed_files());
@@ -337,7 +338,8 @@ fn declared(
         | Mount::Volume(_)
         | Mount::Device(_)
         | Mount::Copy(_)
-        | Mount::Secret(_) => None,
+        | Mount::Secret(_)
+        | Mount::Socket(_) => None,
     });
     let mut paths: BTreeSet<String> = by_client.chain(by_image).cloned().collect();
     let clean: BTreeSet<String> = paths.iter().map(|path| mounts::clean(path)).collect();

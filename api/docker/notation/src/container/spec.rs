@@ -377,7 +377,8 @@ fn warnings(volumes: &[String]) -> Vec<String> {
         | Mount::Volume(_)
         | Mount::Device(_)
         | Mount::Copy(_)
-        | Mount::Secret(_) => None,
+        | Mount::Secret(_)
+        | Mount::Socket(_) => None,
     });
     own.map(|path| {
         format!(

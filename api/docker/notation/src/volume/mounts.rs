@@ -9,6 +9,8 @@ use crate::container::request::{CreateRequest, HostConfig};
 use crate::container::tmpfs::{self, TmpfsOptions};
 use crate::{Invalid, POD_ADVICE};
 use berth_model::container::definition::{MountDefinition, StorageDefinition, VolumeDefinition};
+use berth_model::docker_socket;
+use berth_model::docker_socket::SocketMount;
 use serde::Deserialize;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -57,6 +59,7 @@ pub struct MountRequests {
     pub declared: BTreeSet<String>,
     /// Mount points of tmpfs mounts.
     pub memory: BTreeSet<String>,
+    pub sockets: Vec<SocketMount>,
 }
 
 /// A request to bind-mount a path from the files that were uploaded with `berth files push`.
@@ -139,6 +142,12 @@ pub fn resolve(storage: StorageDefinition) -> Result<MountRequests, Invalid> {
                     VolumeMountRequest { volume: volume.validate()?, read_only, copy, subpath },
                 );
             }
+            MountDefinition::Files { path, source, read_only, .. }
+                if source.starts_with('/')
+                    && docker_socket::SOURCES.contains(&&*clean(&source)) =>
+            {
+                all.sockets.push(SocketMount { source, path: claim(&path)?, read_only });
+            }
             MountDefinition::Files { path, source, read_only, create } => {
                 let source = checked_source(&source)?;
                 all.binds.insert(claim(&path)?, BindRequest { source, read_only, create });
@@ -218,8 +227,8 @@ fn checked_source(source: &str) -> Result<String, Invalid> {
     let source = clean(source);
     if source.ends_with("/docker.sock") {
         return Err(Invalid::bad(format!(
-            "{source} cannot be mounted: a container VM has no access to a host's sockets; for a \
-             Docker Engine with a socket, {POD_ADVICE}"
+            "{source} cannot be mounted: a container VM has no access to a host's sockets; mount \
+             /var/run/docker.sock for a read-only view of the endpoint, or {POD_ADVICE}"
         )));
     }
     if ["", "dev", "proc", "sys"].contains(&source.split('/').nth(1).unwrap_or_default()) {
@@ -494,7 +503,7 @@ mod tests {
 
     #[test]
     fn refusals_of_host_paths_and_propagation_end_with_pod_advice() {
-        for bind in ["/var/run/docker.sock:/s", "/sys:/s", "/:/host", "/data:/data:rshared"] {
+        for bind in ["/run/user/docker.sock:/s", "/sys:/s", "/:/host", "/data:/data:rshared"] {
             let message = refused(json!({"Binds": [bind]}));
             assert!(message.ends_with(POD_ADVICE), "{message}");
         }

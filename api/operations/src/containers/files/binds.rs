@@ -36,7 +36,8 @@ pub fn of(spec: &ContainerSpec, volume: Option<VolumeId>) -> Vec<Bind> {
         | Mount::Own(_)
         | Mount::Unknown(_)
         | Mount::Device(_)
-        | Mount::Secret(_) => None,
+        | Mount::Secret(_)
+        | Mount::Socket(_) => None,
     });
     binds.collect()
 }

@@ -39,7 +39,8 @@ pub async fn notify(
             | Mount::Own(_)
             | Mount::Unknown(_)
             | Mount::Device(_)
-            | Mount::Secret(_) => None,
+            | Mount::Secret(_)
+            | Mount::Socket(_) => None,
         });
         let mounts: Vec<VolumeMount> = mounts
             .filter(|it| it.volume == volume && it.link.is_some_and(|link| link.is_client()))

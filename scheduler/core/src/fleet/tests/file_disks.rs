@@ -85,7 +85,8 @@ fn bind_mounts_reach_the_file_disks_in_and_below_their_sources() {
         | Mount::Own(_)
         | Mount::Unknown(_)
         | Mount::Device(_)
-        | Mount::Secret(_)) => {
+        | Mount::Secret(_)
+        | Mount::Socket(_)) => {
             format!("{} copy", other.path())
         }
     };

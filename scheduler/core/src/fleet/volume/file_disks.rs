@@ -69,7 +69,11 @@ impl Fleet {
                 let is_store = self.volume(mount.volume).is_some_and(Volume::holds_pushed_files);
                 mount.pushed_path().filter(|_| is_store)
             }
-            Mount::Own(_) | Mount::Unknown(_) | Mount::Device(_) | Mount::Secret(_) => None,
+            Mount::Own(_)
+            | Mount::Unknown(_)
+            | Mount::Device(_)
+            | Mount::Secret(_)
+            | Mount::Socket(_) => None,
         }
     }
 
@@ -115,7 +119,8 @@ impl Fleet {
                 | Mount::Own(_)
                 | Mount::Unknown(_)
                 | Mount::Device(_)
-                | Mount::Secret(_)) => VolumeMount::of_pushed(
+                | Mount::Secret(_)
+                | Mount::Socket(_)) => VolumeMount::of_pushed(
                     VolumeId::from_bytes([0; 16]),
                     &source,
                     copy.path().to_owned(),

@@ -103,7 +103,8 @@ impl Fleet {
             | Mount::Unknown(_)
             | Mount::Volume(_)
             | Mount::Device(_)
-            | Mount::Secret(_) => mount,
+            | Mount::Secret(_)
+            | Mount::Socket(_) => mount,
         });
         let volumes = mounts.map(|mount| mount.text()).collect();
         let mut spec = ContainerSpec { volumes, ..ContainerSpec::clone(&vm.spec) };

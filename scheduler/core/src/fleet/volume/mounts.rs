@@ -18,6 +18,7 @@ use crate::fleet::{ApplyContext, Fleet, ORPHAN_OF};
 use berth_model::Record;
 use berth_model::container::NetworkMode;
 use berth_model::container::device::DEVICES_LABEL;
+use berth_model::docker_socket::{DOCKER_SOCKET_LABEL, SocketMount};
 use berth_model::files::FILES_LABEL;
 use berth_model::migration::Copies;
 use berth_model::rejection::NameKind;
@@ -115,6 +116,9 @@ impl Fleet {
             && spec.mounts().any(|mount| mount.is_copy_or_privileged())
         {
             spec.demand.host_labels.insert(FILES_LABEL.to_owned(), KNOWN.to_owned());
+        }
+        if self.has_safeguards() && SocketMount::among(&spec.volumes).next().is_some() {
+            spec.demand.host_labels.insert(DOCKER_SOCKET_LABEL.to_owned(), KNOWN.to_owned());
         }
         self.add_secret_demand(endpoint, spec)?;
         for id in spec.shared_volumes() {
@@ -339,7 +343,8 @@ fn with_volumes(
         | Mount::Unknown(_)
         | Mount::Device(_)
         | Mount::Copy(_)
-        | Mount::Secret(_) => mount.text(),
+        | Mount::Secret(_)
+        | Mount::Socket(_) => mount.text(),
         Mount::Volume(mount) => {
             let is_client = mount.link.is_some_and(|link| link.is_client());
             let found =

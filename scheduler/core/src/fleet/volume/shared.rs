@@ -375,7 +375,8 @@ pub(super) fn set_link(spec: &mut ContainerSpec, volume: VolumeId, link: Storage
         | Mount::Unknown(_)
         | Mount::Device(_)
         | Mount::Copy(_)
-        | Mount::Secret(_)) => other,
+        | Mount::Secret(_)
+        | Mount::Socket(_)) => other,
     });
     spec.volumes = linked.map(|mount| mount.text()).collect();
 }

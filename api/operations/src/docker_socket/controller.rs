@@ -1,0 +1,147 @@
+//! Accepts the connections to the Docker sockets of running containers, on the leader.
+//!
+//! Guarantees: a withdrawn permission closes the open connections, and no later input of the container
+//! is parsed. While no leader serves a socket, new connections wait in its backlog.
+
+use super::refusal;
+use crate::Operations;
+use crate::controllers::driver::{Controller, Job, Pass, PassError};
+use crate::streams::{NodeStream, StreamChunk};
+use berth_model::container::guest_operation::GuestOperation;
+use berth_model::docker_socket::{DOCKER_SOCKET_LABEL, SocketMount};
+use berth_model::stream::StreamRequest;
+use berth_model::{ContainerId, ContainerVm, EndpointId, Epoch, HostId, VmState};
+use berth_scheduler::Fleet;
+use futures_util::{StreamExt as _, stream};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
+use tokio::time::{sleep, timeout};
+
+/// Maximum number of one container's connections. Each has a process in the guest. Further ones wait.
+const CONNECTIONS_MAX: usize = 32;
+const BUFFER: usize = 32 << 10;
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Limits the rate of one container's connections, because each costs a TLS handshake.
+const ACCEPT_DELAY: Duration = Duration::from_millis(20);
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(crate) struct DockerSockets {
+    operations: Arc<Operations>,
+    jobs: BTreeMap<Socket, Job>,
+}
+
+/// A change of any field closes the socket's connections.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Socket {
+    container: ContainerId,
+    endpoint: EndpointId,
+    epoch: Epoch,
+    host: HostId,
+    refusal: Option<String>,
+}
+
+impl DockerSockets {
+    pub fn new(operations: Arc<Operations>) -> Self {
+        Self { operations, jobs: BTreeMap::new() }
+    }
+}
+
+impl Controller for DockerSockets {
+    const NAME: &str = "docker_sockets";
+    const PERIOD: Duration = Duration::from_secs(2);
+    const AFTER_CHANGE: Option<Duration> = Some(Duration::from_millis(100));
+    const IDLE_RATIO: u32 = 20;
+
+    async fn pass(&mut self, pass: &Pass) -> Result<(), PassError> {
+        let Some(wanted) = pass.compute(sockets).await else { return Ok(()) };
+        self.jobs.retain(|socket, job| wanted.contains(socket) && job.is_running());
+        for socket in wanted {
+            self.jobs
+                .entry(socket)
+                .or_insert_with_key(|it| pass.spawn(it.clone().serve(self.operations.clone())));
+        }
+        Ok(())
+    }
+}
+
+fn sockets(fleet: &Fleet) -> BTreeSet<Socket> {
+    let socket = |vm: &ContainerVm| {
+        let VmState::Running { host, .. } = vm.state else { return None };
+        vm.spec.demand.host_labels.get(DOCKER_SOCKET_LABEL)?;
+        SocketMount::among(&vm.spec.volumes).next()?;
+        let (container, endpoint, epoch) = (vm.id, vm.endpoint(), vm.epoch);
+        Some(Socket { container, endpoint, epoch, host, refusal: refusal(fleet, endpoint) })
+    };
+    fleet.containers().filter_map(socket).collect()
+}
+
+impl Socket {
+    async fn serve(self, operations: Arc<Operations>) {
+        let (this, operations, session) = (&self, &operations, rand::random());
+        let accepted = stream::repeat(()).filter_map(|()| async move {
+            sleep(ACCEPT_DELAY).await;
+            let accepted = this.accept(operations, session).await;
+            if accepted.is_none() {
+                sleep(RETRY_DELAY).await;
+            }
+            accepted
+        });
+        let serve = |(stream, first)| async move {
+            let (own, served) = tokio::io::duplex(BUFFER);
+            let respond = async {
+                this.respond(operations, served).await;
+                std::future::pending().await
+            };
+            tokio::select! {
+                () = respond => {}
+                () = relay(stream, first, own) => {}
+            }
+        };
+        accepted.for_each_concurrent(CONNECTIONS_MAX, serve).await;
+    }
+
+    /// Waits for a connection, and returns it with its first data.
+    async fn accept(&self, operations: &Operations, session: u64) -> Option<(NodeStream, Vec<u8>)> {
+        let host = operations
+            .scheduler
+            .watch()
+            .borrow()
+            .host(self.host)
+            .filter(|it| it.is_connected())?
+            .clone();
+        let errand = GuestOperation::Accept { session };
+        let request =
+            StreamRequest::Errand { container: self.container, epoch: self.epoch, errand };
+        let mut stream = operations.streams.open(&host, request).await.ok()?;
+        let StreamChunk::Output { data, .. } = stream.receiver.next().await.ok()?? else {
+            return None;
+        };
+        Some((stream, data.get(1..)?.to_vec()))
+    }
+
+    async fn respond(&self, operations: &Arc<Operations>, mut connection: DuplexStream) {
+        if let Some(reason) = &self.refusal {
+            let body = serde_json::json!({"message": reason}).to_string();
+            let response = format!(
+                "HTTP/1.1 403 Forbidden\r\nContent-Type: application/json\r\nConnection: close\r\n\
+                 Content-Length: {}\r\n\r\n{body}",
+                body.len()
+            );
+            // Clients discard a response that precedes their request. An error means that one has left.
+            let _ = timeout(REFUSAL_TIMEOUT, connection.read_u8()).await;
+            let _ = connection.write_all(response.as_bytes()).await;
+        } else if let Some(serve) = operations.shared.docker_socket.get() {
+            serve(operations.clone(), self.endpoint, connection).await;
+        }
+    }
+}
+
+/// Relays data until the guest ends the operation, which it does when either side has closed.
+async fn relay(stream: NodeStream, first: Vec<u8>, server: DuplexStream) {
+    let (reader, mut writer) = tokio::io::split(server);
+    if writer.write_all(&first).await.is_ok() {
+        crate::pods::relay(stream, reader, writer).await;
+    }
+}
