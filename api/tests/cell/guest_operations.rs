@@ -5,8 +5,11 @@ use berth_model::container::guest_operation::{
     ChangeKind, FileChange, GuestOperation, PathInfo, ProcessInfo,
 };
 use berth_model::guest::StartFailure;
-use berth_model::stream::{FromNode, OutputStream};
+use berth_model::stream::{FromNode, OutputStream, ToNode};
 use berth_wire::codec;
+use berth_wire::link::{LinkReceiver, LinkSender};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpListener;
 
 /// Returns canned output for a request to the guest agent. A process list has one process, a file
 /// system diff has one added file, and any path is a directory. Every user but `absent` exists.
@@ -53,4 +56,32 @@ pub fn canned_output(operation: &GuestOperation) -> Vec<FromNode> {
         }
     };
     vec![FromNode::Output { stream: OutputStream::Stdout, time_ns: 0, data }]
+}
+
+/// Relays one connection, as the guest agent does.
+pub async fn relay_one(socket: &TcpListener, mut sender: LinkSender, mut receiver: LinkReceiver) {
+    let _ = sender.send(&FromNode::Accepted).await;
+    let (mut reader, mut writer) = tokio::select! {
+        biased;
+        _ = receiver.receive::<ToNode>() => return,
+        accepted = socket.accept() => accepted.unwrap().0.into_split(),
+    };
+    let up = async {
+        let mut buffer = vec![0];
+        while reader.read_buf(&mut buffer).await.is_ok_and(|length| length > 0) {
+            let data = buffer.split_off(0);
+            let _ = sender
+                .send(&FromNode::Output { stream: OutputStream::Stdout, time_ns: 0, data })
+                .await;
+        }
+    };
+    let down = async {
+        while let Ok(Some(ToNode::Data(data))) = receiver.receive().await {
+            let _ = writer.write_all(&data).await;
+        }
+    };
+    tokio::select! {
+        () = up => {}
+        () = down => {}
+    }
 }

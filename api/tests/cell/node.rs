@@ -2,10 +2,11 @@
 //! instead of running VMs.
 
 use super::exec::Execs;
-use super::guest_operations::canned_output;
+use super::guest_operations::{canned_output, relay_one};
 use super::program::{Run, StartOutcome};
 use super::{Size, identity, images, volumes};
 use berth_model::cluster::host::{Accelerator, DatastoreFacts, NumaNode, Supply};
+use berth_model::container::guest_operation::GuestOperation;
 use berth_model::container::health::CheckResult;
 use berth_model::migration::{MIGRATES_LABEL, MigrationCost};
 use berth_model::network::{Directory, NETWORKS_LABEL, SWITCH_LABEL, SwitchAddress};
@@ -58,6 +59,8 @@ pub struct FakeState {
     facts: mpsc::UnboundedSender<Vec<Fact>>,
     pub signals: Mutex<Vec<u8>>,
     pub execs: Execs,
+    /// Stands for the Docker socket in a guest.
+    pub docker_socket: std::sync::OnceLock<TcpListener>,
     /// Received orders to copy an image from another datastore.
     pub image_transfers: Mutex<Vec<ImageTransferOrder>>,
     /// Datastores on which the node was ordered to delete unused images.
@@ -99,6 +102,7 @@ impl Node {
             facts: sender,
             signals: Mutex::default(),
             execs: Execs::default(),
+            docker_socket: Default::default(),
             image_transfers: Mutex::default(),
             collected: watch::Sender::default(),
             deleted: Mutex::default(),
@@ -448,6 +452,9 @@ async fn serve(
         }
         StreamRequest::DiskUse { containers, .. } => {
             answer(sender, vec![FromNode::DiskUse(vec![Bytes::mib(1); containers.len()])]).await;
+        }
+        StreamRequest::Errand { errand: GuestOperation::Accept { .. }, .. } => {
+            relay_one(fake.docker_socket.get().unwrap(), sender, receiver).await;
         }
         StreamRequest::Errand { errand: operation, .. }
         | StreamRequest::HaltedErrand { errand: operation, .. }

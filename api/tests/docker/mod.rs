@@ -12,6 +12,7 @@ mod round_trip;
 mod secrets;
 mod service_changes;
 mod services;
+mod socket;
 mod streams;
 mod system;
 mod uploads;

@@ -14,7 +14,7 @@ const NONE: Value = Value::Null;
 
 pub const ACTIONS: &[Action] = &[
     action("docker service create", 4, |it| {
-        let mut spec = json!({"Name": it.pick(&SERVICES), "Labels": {"berth.drain": "1s"}});
+        let mut spec = json!({"Name": it.pick(&SERVICES), "Labels": {"berth.drain": "1s", "berth.progress-deadline": "3s"}});
         (spec["TaskTemplate"], spec["UpdateConfig"]) = (template(it), policy(it));
         spec["Mode"] = mode(it);
         it.docker("POST /services/create", spec).is_ok()
@@ -97,6 +97,9 @@ fn template(user: &mut User<'_>) -> Value {
         let volume = user.pick(&VOLUMES);
         container["Mounts"] = json!([{"Type": "volume", "Source": volume, "Target": "/data"}]);
     }
+    if user.percent(10) {
+        container["Hostname"] = user.pick(&["backend", "slot-{{.Task.Slot}}"]).into();
+    }
     // The limit on attempts ends a crash loop, so that the two APIs can be compared.
     let mut template = json!({
         "ContainerSpec": container,
@@ -109,6 +112,8 @@ fn template(user: &mut User<'_>) -> Value {
     if user.percent(30) {
         let spread = json!({"Spread": {"SpreadDescriptor": "node.labels.berth.cluster"}});
         template["Placement"] = json!({"Preferences": [spread], "MaxReplicas": user.pick(&[0, 1])});
+    } else if user.percent(15) {
+        template["Placement"] = json!({"Constraints": ["node.labels.tier==absent"]});
     }
     template
 }

@@ -10,6 +10,7 @@
 mod clients;
 mod keepalived;
 mod stack;
+mod traefik;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

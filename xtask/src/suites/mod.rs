@@ -2,7 +2,7 @@
 //!
 //! This module prepares images and programs. `tests/suites/run.py` fetches the suites, runs them
 //! and counts the results. With `--data`, the external data sets are run instead; see [`data`].
-//! The suites `openapi`, for generated clients of `/v1`, and `terraform` start their own cells.
+//! The suites `openapi`, for generated clients of `/v1`, `terraform` and `traefik` start their own cells.
 
 mod data;
 
@@ -28,8 +28,9 @@ pub fn run(install: bool, arguments: Vec<OsString>) -> Result<()> {
         suite.arg(Workspace::find()?.root.join("tests/suites/openapi/main.py")).args(options);
         return succeed(suite.envs(crate::test::environment(install)?));
     }
-    if arguments == ["terraform"] {
-        return terraform(install);
+    let own = [("terraform", crate::terraform::TEST), ("traefik", crate::test::shares::TRAEFIK)];
+    if let Some((_, test)) = own.iter().find(|(name, _)| arguments == [*name]) {
+        return run_tests(install, &[test]);
     }
     let is_all = arguments.is_empty();
     let mut steps = Steps::new();
@@ -50,10 +51,10 @@ pub fn run(install: bool, arguments: Vec<OsString>) -> Result<()> {
     suites.arg("--cache").arg(cache.path("suites")).arg("--images").arg(images).args(arguments);
     suites.env("PATH", std::env::join_paths(folders)?).env("DOCKER_REGISTRY", registry);
     let result = succeed(&mut suites);
-    if is_all { result.and(terraform(install)) } else { result }
+    if is_all { result.and(run_tests(install, &own.map(|it| it.1))) } else { result }
 }
 
-fn terraform(install: bool) -> Result<()> {
+fn run_tests(install: bool, filters: &[&str]) -> Result<()> {
     let mut test = command(std::env::current_exe()?);
-    succeed(test.arg("test").args((!install).then_some("--no-install")).arg(crate::terraform::TEST))
+    succeed(test.arg("test").args((!install).then_some("--no-install")).args(filters))
 }

@@ -202,6 +202,11 @@ fn run(
             if selected.iter().any(|test| test.contains(crate::terraform::TEST)) {
                 environment.extend(crate::terraform::prepare(&Cache::open()?)?);
             }
+            if selected.iter().any(|test| test.contains(shares::TRAEFIK)) {
+                let program =
+                    crate::conda::program(&Cache::open()?, "traefik", "3.7.1", "traefik")?;
+                environment.push(("BERTH_TRAEFIK".to_owned(), program.into()));
+            }
             if selected.contains(seaweedfs::TEST) {
                 let program = seaweedfs::prepare(&Cache::open()?)?;
                 environment.push((seaweedfs::VARIABLE.to_owned(), program.into()));

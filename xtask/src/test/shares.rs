@@ -59,9 +59,9 @@ pub static SHARES: [Share; 12] = [
     },
     Share {
         name: "services",
-        minutes: 5,
+        minutes: 9,
         parts: &[tests("services", "", Tests::Listed(SERVICES))],
-        covers: "service secret",
+        covers: "service secret docker_socket traefik",
         required_by: "",
     },
     Share {
@@ -165,6 +165,7 @@ pub const INTERFACES: &[&str] =
 const INSTALLED: &[&str] = &["installed::", "random_user::installed::", crate::terraform::TEST];
 
 const SERVICES: &[&str] = &["services::"];
+pub const TRAEFIK: &str = "services::traefik::";
 
 /// Schemathesis, and the clients that are generated from the OpenAPI document.
 pub const API: &[&str] = &["generated_clients::clients_pass", "placement_api::"];

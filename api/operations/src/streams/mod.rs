@@ -97,7 +97,7 @@ pub struct Streams {
 #[derive(Debug)]
 pub struct NodeStream {
     sender: LinkSender,
-    receiver: StreamReceiver,
+    pub(crate) receiver: StreamReceiver,
 }
 
 /// The sending half of a node stream.
