@@ -74,6 +74,7 @@ fn seeds_that_found_rare_bugs_pass() {
         1_017_635_918,
         1_574_302_333,
         1_574_302_887,
+        1_717_513_190,
     ] {
         assert_eq!(run(Options { seed, steps: STEPS }, Trace::default()).report.reason, None);
     }

@@ -376,7 +376,7 @@ fn admission(
         Admission::FailoverHosts { hosts } => {
             let source = request.origin.and_then(|origin| fleet.host(origin.host));
             let is_admitted = fleet.has_safeguards()
-                && request.load == LoadBasis::Now
+                && (request.load == LoadBasis::Now || matches!(request.delta, Delta::New(_)))
                 && (request.recovers || source.is_some_and(|it| it.maintenance));
             if hosts.contains(&host.id) && !is_admitted && fleet.is_reserved_for_failover(host) {
                 return Err(PlacementRefusal::FailoverHost);

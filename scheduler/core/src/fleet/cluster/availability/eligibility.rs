@@ -132,6 +132,7 @@ impl Fleet {
         }
         let matched = self.with_failover_scope(self.matched(vm.endpoint(), vm.labels()), home);
         let request = AdmissionRequest::create(demand, image).by(vm.endpoint(), &matched);
+        let request = AdmissionRequest { recovers: self.has_safeguards(), ..request };
         let mut datastores: Vec<&Datastore> = self.datastores().collect();
         // Prefer shared datastores, which survive the next host failure.
         datastores
