@@ -138,7 +138,7 @@ settings! {
     OldFrontends(Arc<BTreeMap<u64, Frontend>>): SAFEGUARDS for [Record::Service(_)];
     /// The times at which the last predecessors of a task ended, oldest first.
     SlotRestarts(Arc<Vec<Timestamp>>): SAFEGUARDS for [Record::ContainerVm(_)];
-    /// A failed task that is kept for its log does not count against the quota.
+    /// A task that has failed or been replaced does not count against the quota.
     OutsideQuota: SAFEGUARDS for [Record::ContainerVm(_)];
     /// The next address is allocated after this one.
     LastAddress(Ipv4Addr): SAFEGUARDS for [Record::Network(_)];

@@ -92,7 +92,7 @@ pub(super) fn admit(
              and cannot create anything; select another endpoint",
         ));
     }
-    if let Some(own) = caller.endpoint {
+    if let Some(own) = caller.endpoint.filter(|_| peer.socket_of.is_none()) {
         let limits = &docker.operations.shared.limits;
         peer.count_once(|| limits.take(own, Slot::DockerConnection, 1, TENANT_CONNECTIONS_MAX))?;
     }

@@ -39,6 +39,8 @@ fn forced_update_asks_the_registry_only_for_a_pulled_tag_and_warns_if_that_fails
             cell.post(&format!("/images/app:prod/tag?repo={name}&tag=far")).await.expect(201);
             let mut spec = spec(name, &format!("{name}:far"));
             cell.send("/services/create", spec.clone()).await.expect(201);
+            assert_eq!(update(&cell, &spec).await.text().contains("may be outdated"), asks);
+            spec["Labels"] = json!({"a": "b"});
             assert_eq!(update(&cell, &spec).await.expect(200)["Warnings"], json!([]));
             spec["TaskTemplate"]["ForceUpdate"] = json!(1);
             let warnings = update(&cell, &spec).await.expect(200).to_string();
@@ -62,6 +64,14 @@ fn disk_of_another_service_is_refused_unless_both_only_read_it() {
         cell.send("/services/create", mounting("app", false)).await.expect_text(400, "Shared=true");
         cell.send("/services/create", mounting("app", true)).await.expect(201);
         update(&cell, &mounting("app", false)).await.expect_text(400, "service web mounts");
+        cell.until(|fleet| fleet.services().all(|it| fleet.ready_replicas(it.id) == 1)).await;
+        let mut changed = mounting("app", false);
+        changed["Mode"] = json!({"Replicated": {"Replicas": 2}});
+        changed["TaskTemplate"]["ContainerSpec"]["Mounts"][0]["Target"] = json!("/{{.Task.Slot}}");
+        update(&cell, &changed).await.expect_text(400, "2 replicas cannot write");
+        changed["TaskTemplate"]["ContainerSpec"]["Mounts"][0]["VolumeOptions"] =
+            json!({"DriverConfig": {"Options": {"Shared": "true"}}});
+        update(&cell, &changed).await.expect_text(409, "docker service scale");
     });
 }
 
@@ -147,5 +157,29 @@ fn service_has_a_virtual_ip_on_bridge_only_while_it_has_ports() {
         update(&cell, &spec("web", "busybox")).await.expect(200);
         assert_eq!(addresses().await, Value::Null);
         assert_eq!(cell.get("/networks/bridge").await.expect(200)["Scope"], "local");
+    });
+}
+
+#[test]
+fn update_keeps_the_task_if_its_successor_would_get_no_volume_or_address() {
+    with_networks(1, |cell| async move {
+        prepare(&cell).await;
+        let place = StorePlace::Datastore { datastore: node::SHARED, folder: "default".to_owned() };
+        cell.set_store_with_quota(DEFAULT_STORE, place, Some(berth_model::Bytes::mib(100))).await;
+        let ipam = json!({"Config": [{"Subnet": "10.9.0.0/30"}]});
+        cell.send("/networks/create", json!({"Name": "tiny", "IPAM": ipam})).await.expect(201);
+        let [mut mounting, mut joining] = [(); 2].map(|()| spec("web", "busybox"));
+        let created = cell.send("/services/create", mounting.clone()).await.expect(201);
+        let id = created["ID"].as_str().unwrap().parse().unwrap();
+        cell.until(|fleet| fleet.ready_replicas(id) == 1).await;
+        mounting["TaskTemplate"]["ContainerSpec"]["Mounts"] =
+            json!([{"Type": "volume", "Source": "data", "Target": "/data"}]);
+        joining["TaskTemplate"]["Networks"] = json!([{"Target": "tiny"}]);
+        for (next, reason) in [(mounting, "quota"), (joining, "no free address")] {
+            update(&cell, &next).await.expect(200);
+            cell.until(|fleet| fleet.service(id).unwrap().problem.is_some()).await;
+            cell.get("/services/web").await.expect_text(200, reason);
+            assert_eq!(cell.fleet().ready_replicas(id), 1);
+        }
     });
 }

@@ -35,7 +35,7 @@ pub fn disk_limits_command(id: EndpointId, limits: DiskLimitsView) -> CommandBod
 
 /// Builds the command that changes the Docker settings that `body` has.
 pub fn docker_command(endpoint: &Endpoint, body: DockerSettings) -> CommandBody {
-    if body.docker_socket.is_some() {
+    if body.docker_socket.is_some_and(|wanted| wanted || endpoint.allows_docker_socket()) {
         return typed_docker_command(endpoint.id, body);
     }
     let text = |number: Option<u64>| number.map(|number| Some(number.to_string()));

@@ -66,7 +66,8 @@ pub struct ServiceDirectoryUpdate {
     pub backends: Vec<((ServiceId, ContainerId), Option<Backend>)>,
 }
 
-const VERSION_MARK: &[u8; 8] = b"template";
+/// Sorts before the service's own ID. An older switch gives a port to the last entry that has it.
+const VERSION_MARK: &[u8; 8] = b"\0\0\0\0tmpl";
 
 impl ServiceId {
     /// Returns the ID under which a directory lists the published ports and the backends of an

@@ -17,7 +17,7 @@ mod slots;
 mod task;
 
 pub use command::{NewTask, NewTasks, ServiceCommand, ServiceStep};
-pub use definition::ServiceDefinition;
+pub use definition::{ServiceDefinition, WrittenTmpfs};
 pub use directory::{
     Backend, BackendNic, Frontend, SERVICES_LABEL, ServiceDirectory, ServiceDirectoryUpdate,
     VirtualAddress,

@@ -162,6 +162,15 @@ pub async fn resolve(
 }
 
 impl PlannedContainer {
+    /// Returns the spec, if the container's named volumes exist or could be created.
+    pub(crate) fn into_sample(
+        mut self,
+        context: &Context,
+        view: &View,
+    ) -> Result<berth_model::ContainerSpec, OperationError> {
+        self.mounts.try_named_volumes(context, view, &self.new.spec).map(|()| self.new.spec)
+    }
+
     /// Creates the container's volumes and network, then the container itself. Returns the Raft log
     /// index of its creation. A failure removes the anonymous volumes again.
     pub async fn commit(&mut self, context: &Context, view: &View) -> Result<u64, OperationError> {

@@ -19,7 +19,7 @@ use berth_docker_notation::container::{devices, secret_labels};
 use berth_docker_notation::volume::mounts::{self, VolumeMountRequest};
 use berth_docker_notation::volume::{VolumeSettings, bind, check_driver};
 use berth_docker_notation::{Invalid, POD_ADVICE};
-use berth_model::Record;
+use berth_model::command::Principal;
 use berth_model::container::NetworkMode;
 use berth_model::container::definition::ContainerDefinition;
 use berth_model::recovery::Hold;
@@ -30,6 +30,7 @@ use berth_model::{
     ClusterId, ContainerSpec, ContainerVm, Demand, FeatureLevel, Image, Rejection, Volume,
     VolumeId, VolumeMount, VolumePlace,
 };
+use berth_model::{Command, Record, RequestId};
 use berth_scheduler::Fleet;
 use berth_scheduler_core::placement::relocation;
 use std::collections::{BTreeMap, BTreeSet};
@@ -361,6 +362,30 @@ impl MountPlan {
                 self.anonymous.push(created_id);
             }
             self.replace_volume(planned, created_id);
+        }
+        Ok(())
+    }
+
+    /// Checks that the missing named volumes could be created.
+    pub(crate) fn try_named_volumes(
+        &mut self,
+        context: &Context,
+        view: &View,
+        spec: &ContainerSpec,
+    ) -> Result<(), OperationError> {
+        self.new.retain(|it| !it.own);
+        if self.new.is_empty() {
+            return Ok(());
+        }
+        let (places, mut fleet) = (self.places(context, view, spec)?, Fleet::clone(&view.fleet));
+        for (new, place) in self.new.iter().zip(places) {
+            let command = Command::new(
+                Principal::Local,
+                view.endpoint,
+                RequestId::from_bytes([0; 16]),
+                new.command(place),
+            );
+            fleet.apply(fleet.index() + 1, fleet.time(), command)?;
         }
         Ok(())
     }

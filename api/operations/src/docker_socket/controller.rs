@@ -17,10 +17,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
+use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
 /// Maximum number of one container's connections. Each has a process in the guest. Further ones wait.
 const CONNECTIONS_MAX: usize = 32;
+/// Maximum number of an endpoint's connections on one host, because all tenants share the streams of a node.
+const HOST_CONNECTIONS_MAX: usize = 128;
 const BUFFER: usize = 32 << 10;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Limits the rate of one container's connections, because each costs a TLS handshake.
@@ -30,6 +33,7 @@ const REFUSAL_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct DockerSockets {
     operations: Arc<Operations>,
     jobs: BTreeMap<Socket, Job>,
+    limits: BTreeMap<(EndpointId, HostId), Arc<Semaphore>>,
 }
 
 /// A change of any field closes the socket's connections.
@@ -44,7 +48,7 @@ struct Socket {
 
 impl DockerSockets {
     pub fn new(operations: Arc<Operations>) -> Self {
-        Self { operations, jobs: BTreeMap::new() }
+        Self { operations, jobs: BTreeMap::new(), limits: BTreeMap::new() }
     }
 }
 
@@ -57,10 +61,15 @@ impl Controller for DockerSockets {
     async fn pass(&mut self, pass: &Pass) -> Result<(), PassError> {
         let Some(wanted) = pass.compute(sockets).await else { return Ok(()) };
         self.jobs.retain(|socket, job| wanted.contains(socket) && job.is_running());
+        self.limits.retain(|_, it| Arc::strong_count(it) > 1);
         for socket in wanted {
-            self.jobs
-                .entry(socket)
-                .or_insert_with_key(|it| pass.spawn(it.clone().serve(self.operations.clone())));
+            let limit = self
+                .limits
+                .entry((socket.endpoint, socket.host))
+                .or_insert_with(|| Arc::new(Semaphore::new(HOST_CONNECTIONS_MAX)));
+            self.jobs.entry(socket).or_insert_with_key(|it| {
+                pass.spawn(it.clone().serve(self.operations.clone(), limit.clone()))
+            });
         }
         Ok(())
     }
@@ -78,17 +87,17 @@ fn sockets(fleet: &Fleet) -> BTreeSet<Socket> {
 }
 
 impl Socket {
-    async fn serve(self, operations: Arc<Operations>) {
-        let (this, operations, session) = (&self, &operations, rand::random());
+    async fn serve(self, operations: Arc<Operations>, limit: Arc<Semaphore>) {
+        let (this, operations, limit, session) = (&self, &operations, &limit, rand::random());
         let accepted = stream::repeat(()).filter_map(|()| async move {
             sleep(ACCEPT_DELAY).await;
             let accepted = this.accept(operations, session).await;
             if accepted.is_none() {
                 sleep(RETRY_DELAY).await;
             }
-            accepted
+            Some((accepted?, limit.clone().acquire_owned().await))
         });
-        let serve = |(stream, first)| async move {
+        let serve = |((stream, first), permit)| async move {
             let (own, served) = tokio::io::duplex(BUFFER);
             let respond = async {
                 this.respond(operations, served).await;
@@ -98,6 +107,7 @@ impl Socket {
                 () = respond => {}
                 () = relay(stream, first, own) => {}
             }
+            drop(permit);
         };
         accepted.for_each_concurrent(CONNECTIONS_MAX, serve).await;
     }

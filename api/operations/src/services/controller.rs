@@ -11,7 +11,7 @@ use crate::docker_socket::controller::DockerSockets;
 use crate::task_template::sample_task;
 use crate::{Cause, Context, ErrorKind, OperationError, Operations, View, clock};
 use berth_model::command::Principal;
-use berth_model::service::{Service, ServiceStep};
+use berth_model::service::{Service, ServiceStep, TaskPhase};
 use berth_model::view::SYSTEM_ENDPOINT;
 use berth_model::{ServiceId, Timestamp};
 use berth_scheduler::Fleet;
@@ -259,10 +259,15 @@ impl Job {
     /// Plans again, with a task of the current template, so that no task stops without a successor.
     async fn checked_plan(&self) -> Option<ServicePlan> {
         let (service, id) = (self.service()?, self.id);
-        let slot = self.view.fleet.slots(service).iter().next().unwrap_or(1);
+        let mut all = self.view.fleet.tasks_of(id).filter_map(|vm| vm.task());
+        let next =
+            all.find(|it| it.phase == TaskPhase::Active && it.template != service.spec.template.id);
+        let slot = next.map_or(1, |it| it.slot);
         let names = sample_task(id, service.name(), slot, 0);
         let sample = tasks::plan(&self.context, &self.view, &service.spec.template, names).await;
-        let sample = sample.map(|(task, _)| task.new.spec).map_err(|error| error.message);
+        let sample = sample
+            .and_then(|(task, _)| task.into_sample(&self.context, &self.view))
+            .map_err(|error| error.message);
         let fleet = Arc::clone(&self.view.fleet);
         let planned = tokio::task::spawn_blocking(move || {
             plan_with_sample(&fleet, id, clock::now(), sample.as_ref().map_err(String::as_str))

@@ -1,8 +1,7 @@
 //! Resolves a service's definition against the endpoint: its image and its volumes.
 //!
-//! Guarantees: while the task template is unchanged, a service keeps its image, even if the tag has
-//! moved. An update of the template follows the tag. A new template has
-//! passed the checks of a container create.
+//! Guarantees: a change of only the replica count, ports, labels or policies keeps the image. Every
+//! other update follows a tag that has moved. A new template has passed the checks of a container create.
 
 use super::{ResolvedService, tasks, volumes};
 use crate::images::pull::{self, PullEvent};
@@ -41,23 +40,29 @@ pub(super) async fn plan(
     volumes::limit_writers(view, id, &template, &mut draft)?;
     volumes::check_other_services(view, id, &mut draft)?;
     let old = current.map(|service| &service.spec.template);
-    if let Some(old) = old.filter(|old| draft.template_id(old.image) == old.id) {
+    let reference = draft.spec.template.image_reference.clone();
+    let unchanged = old.filter(|old| draft.template_id(old.image) == old.id);
+    let follows_tag = current.is_some_and(|it| {
+        // `docker service update --image` with the service's own tag sends such a spec.
+        let (template, document) = (Arc::clone(&it.spec.template), it.spec.document.clone());
+        let is_resent = *it.spec == ServiceSpec { template, document, ..draft.spec.clone() };
+        (unchanged.is_none() || is_resent) && may_have_moved(view, &reference)
+    });
+    let newest = match credentials.clone() {
+        _ if !follows_tag => Ok(None),
+        Some(it) => pull_image(context, &reference, it).await.map(Some).map_err(|error| {
+            format!("the update uses the stored image, which may be outdated: {error}")
+        }),
+        None => Err(format!("image {reference} will be pulled if its tag has moved")),
+    };
+    let newest = newest.map_err(|warning| draft.warnings.push(warning)).unwrap_or(None);
+    if let Some(old) = unchanged.filter(|old| newest.is_none_or(|it| it == old.image)) {
         draft.spec.template = Arc::clone(old);
         return Ok(planned(id, draft, false));
     }
     // Find the errors that need no image before a pull, which may take long.
     spec::check(&template.task(sample_task(id, &draft.spec.name, 1, 0))?.0)?;
-    let reference = draft.spec.template.image_reference.clone();
-    let image = match (find_image(view, &reference, old)?, credentials) {
-        (Some(image), credentials) if old.is_some() && may_have_moved(view, &reference, image) => {
-            let newest = match credentials {
-                Some(it) => pull_image(context, &reference, it).await.map_err(|error| {
-                    format!("the update uses the stored image, which may be outdated: {error}")
-                }),
-                None => Err(format!("image {reference} will be pulled if its tag has moved")),
-            };
-            newest.map_err(|warning| draft.warnings.push(warning)).unwrap_or(image)
-        }
+    let image = match (newest.or(find_image(view, &reference, old)?), credentials) {
         (Some(image), _) => image,
         (None, Some(credentials)) => pull_image(context, &reference, credentials).await?,
         (None, None) => {
@@ -139,11 +144,10 @@ fn find_image(
 
 /// Whether `reference` is a tag, and the image is known to be in that tag's repository. An image that
 /// was only built or loaded is not.
-fn may_have_moved(view: &View, reference: &str, image: ImageId) -> bool {
+fn may_have_moved(view: &View, reference: &str) -> bool {
     let Ok(Reference::Tag(tag)) = reference::parse(reference) else { return false };
-    view.fleet
-        .image(view.endpoint, image)
-        .is_some_and(|it| it.digests().any(|digest| name_of(digest) == name_of(&tag)))
+    view.image(reference)
+        .is_ok_and(|it| it.digests().any(|digest| name_of(digest) == name_of(&tag)))
 }
 
 async fn pull_image(

@@ -24,15 +24,19 @@ pub(super) fn limit_writers(
     draft: &mut Draft,
 ) -> Result<(), OperationError> {
     let spec = &mut draft.spec;
+    check_slots(view, id, spec)?;
     let volumes_of = |slot: u32, number: u8| -> Result<_, OperationError> {
         let names = sample_task(id, &spec.name, slot, number);
         Ok(template.mounts(names)?.volumes)
     };
     let (own, successor, neighbour) = (volumes_of(1, 0)?, volumes_of(1, 1)?, volumes_of(2, 2)?);
-    for (path, mount) in &own {
+    for mount in own.values() {
         let Some(name) = &mount.volume.name else { continue };
+        if has_shared_option(&mount.volume.options) && spec.replicas > 0 {
+            check_shareable(view, id, spec, name)?;
+        }
         let is_also_in = |other: &BTreeMap<String, VolumeMountRequest>| {
-            other.get(path).is_some_and(|other| other.volume.name == mount.volume.name)
+            other.values().any(|other| other.volume.name == mount.volume.name)
         };
         if mount.read_only
             || !is_also_in(&successor)
@@ -58,6 +62,48 @@ pub(super) fn limit_writers(
         }
     }
     Ok(())
+}
+
+/// A disk becomes shared only while it is detached, so a rollout must be able to stop all its holders.
+fn check_shareable(
+    view: &View,
+    id: ServiceId,
+    spec: &ServiceSpec,
+    name: &str,
+) -> Result<(), OperationError> {
+    let fleet = &view.fleet;
+    let disk = fleet
+        .volume_named(view.endpoint, name)
+        .filter(|it| it.datastore().is_some() && !it.is_shared());
+    let holders = Vec::from_iter(disk.into_iter().flat_map(|it| fleet.volume_holders(it.id)));
+    let Some((first, _)) = holders.first() else { return Ok(()) };
+    let service = first.task().and_then(|task| fleet.service(task.service));
+    let advice = match service.map(|it| if it.id == id { spec } else { &it.spec }) {
+        Some(it)
+            if (holders.len(), it.replicas, it.update.order) == (1, 1, UpdateOrder::StopFirst) =>
+        {
+            return Ok(());
+        }
+        Some(it) => format!("run `docker service scale {}=0`", it.name),
+        None => format!("stop container {}", first.name),
+    };
+    Err(OperationError::conflict(format!(
+        "volume {name} cannot become shared while its disk is attached; {advice}, and try again"
+    )))
+}
+
+/// Slots with their own volumes are numbered from 1, so that a new deploy finds the same volumes.
+fn check_slots(view: &View, id: ServiceId, spec: &ServiceSpec) -> Result<(), OperationError> {
+    let gaining = view
+        .fleet
+        .service(id)
+        .filter(|it| spec.template.has_slot_mounts() && !it.spec.template.has_slot_mounts());
+    let with_gaps = gaining.map(|it| view.fleet.slots(it)).filter(|it| !it.skipped.is_empty());
+    let Some(highest) = with_gaps.and_then(|it| it.iter().last()) else { return Ok(()) };
+    Err(OperationError::conflict(format!(
+        "the slots of service {} have gaps, so they cannot get their own volumes; scale it to {highest} or to 0 first",
+        spec.name
+    )))
 }
 
 /// Refuses a disk that another service mounts too, unless both only read it. One of them would never

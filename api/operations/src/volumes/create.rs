@@ -225,7 +225,7 @@ impl PlannedVolume {
         }
     }
 
-    fn command(&self, place: VolumePlace) -> CommandBody {
+    pub(crate) fn command(&self, place: VolumePlace) -> CommandBody {
         let settings = &self.settings;
         let mut labels = settings.labels.clone();
         if settings.name.is_none() {

@@ -10,7 +10,7 @@ use berth_model::container::definition::{ContainerDefinition, MountDefinition, V
 use berth_model::secret::{Secret, SecretKind, SecretMount};
 use berth_model::service::{
     FailureAction, RestartCondition, Service, ServiceDefinition, TaskRestart, UpdateOrder,
-    UpdatePolicy,
+    UpdatePolicy, WrittenTmpfs,
 };
 use berth_model::view::{
     FileReference, MountKind, MountRequest, RolloutFailureAction, RolloutOrder, RolloutPolicy,
@@ -45,12 +45,17 @@ pub fn define(
     let id =
         |name: &String| view.network(name).map_or_else(|_| name.clone(), |it| it.id.to_string());
     let tmpfs = settings.mounts.iter().filter(|it| it.kind == Some(MountKind::Tmpfs));
+    let written = |it: &MountRequest| WrittenTmpfs {
+        read_only: it.read_only,
+        size: it.size_bytes.map(Bytes),
+        options: it.options.clone(),
+    };
     Ok(ServiceDefinition {
         name: name.to_owned(),
         labels: labels(old.labels, &shown, settings)?,
         replicas: settings.replicas.unwrap_or(1),
         container: container(old.container, &shown, settings)?,
-        tmpfs_options: tmpfs.map(|it| (it.path.clone(), it.options.clone())).collect(),
+        tmpfs_options: tmpfs.map(|it| (it.path.clone(), written(it))).collect(),
         networks: settings
             .networks
             .iter()

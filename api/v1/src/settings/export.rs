@@ -176,7 +176,9 @@ pub fn service(
     id: ServiceId,
     spec: &ServiceSpec,
 ) -> Result<Object, Problem> {
-    let mut settings = json!(show::service_spec(fleet, owner, spec)?);
+    let mut settings = json!(show::service_spec(fleet, owner, spec).map_err(|error| {
+        Problem::new(ProblemKind::Conflict, format!("service {}: {error}", spec.name))
+    })?);
     settings["endpoint"] = json!(show::endpoint_name(fleet, owner));
     settings["name"] = json!(spec.name);
     Ok(Object { record: Some(Record::Service(id)), settings })

@@ -143,10 +143,11 @@ async fn post(call: Call) -> Result<HttpResponse, Problem> {
     .await??;
     let changed =
         services::plan(&call, Arc::new(plan.fleet.clone()), listed, &scope, &mut report).await?;
-    let view = report.view(&plan.fleet, dry_run);
+    let planned = plan.fleet.clone();
     if !dry_run {
         plan.submit(&call.api, None).await?;
-        services::submit(&call, changed, &scope).await?;
+        services::submit(&call, changed, &scope, &mut report).await?;
     }
+    let view = report.view(&planned, dry_run);
     Ok(HttpResponse::Ok().json(Applied { view, still_disarmed }))
 }

@@ -23,6 +23,7 @@ use std::sync::Arc;
 pub struct ServiceChange {
     /// The path of the service in the request body.
     at: String,
+    key: Key,
     owner: EndpointId,
     name: String,
     spec: ServiceDefinition,
@@ -87,7 +88,7 @@ async fn plan_one(
     }
     change.fields.extend(planned.warnings.iter().map(|it| export::effect("warning", it)));
     change.fields.extend(report.changes.remove(&key).into_iter().flat_map(|it| it.fields));
-    report.changes.insert(key, change);
+    report.changes.insert(key.clone(), change);
     let (id, version) = (planned.id, current.map(|it| it.version()));
     if planned.is_image_missing {
         check_no_removal(report)?;
@@ -101,7 +102,7 @@ async fn plan_one(
         after.push_as(owner, CommandBody::Service(Box::new(command)))?;
         *fleet = Arc::new(after.fleet);
     }
-    Ok(Some(ServiceChange { at: at.to_owned(), owner, name, spec, version }))
+    Ok(Some(ServiceChange { at: at.to_owned(), key, owner, name, spec, version }))
 }
 
 /// Pruned services go first, to free their ports. A pull that failed afterwards would leave no replacement.
@@ -120,30 +121,40 @@ pub async fn submit(
     call: &Call,
     changes: Vec<ServiceChange>,
     scope: &Scope,
+    report: &mut Report,
 ) -> Result<(), Problem> {
     for change in changes {
-        let at = change.at.clone();
-        submit_one(call, change, scope).await.map_err(|problem| {
+        let (at, reported) = (change.at.clone(), report.changes.get_mut(&change.key));
+        let warnings = submit_one(call, change, scope).await.map_err(|problem| {
             let detail = format!(
                 "{problem}; the earlier services, all other objects and all removals were applied, \
                  and a repeated request applies the rest"
             );
             within(&at, Problem { detail, ..problem })
         })?;
+        // Only now is the result of the pull known.
+        if let Some(it) = reported {
+            it.fields.retain(|it| it.field != "warning");
+            it.fields.extend(warnings.iter().map(|it| export::effect("warning", it)));
+        }
     }
     Ok(())
 }
 
-async fn submit_one(call: &Call, change: ServiceChange, scope: &Scope) -> Result<(), Problem> {
+async fn submit_one(
+    call: &Call,
+    change: ServiceChange,
+    scope: &Scope,
+) -> Result<Vec<String>, Problem> {
     let ServiceChange { owner, name, spec, version, .. } = change;
     let (write, fleet) = (WriteRequest::read(call), newest(&call.api));
     let ((context, view), current) =
         (write.scope(call, &fleet, owner), fleet.service_named(owner, &name));
     let stored = settings::store((&context, &view), current, version, spec).await;
-    let (id, _) = stored.map_err(|error| call.problem(error))?;
+    let (id, warnings) = stored.map_err(|error| call.problem(error))?;
     if current.is_some() {
-        return Ok(());
+        return Ok(warnings);
     }
     let mark = scope.mark(Record::Service(id), Default::default(), true);
-    write.submit(&call.api, EndpointId::SYSTEM, "mark service", mark).await.map(drop)
+    write.submit(&call.api, EndpointId::SYSTEM, "mark service", mark).await.map(|_| warnings)
 }

@@ -13,7 +13,7 @@ use berth_model::network::Protocol;
 use berth_model::secret::{Secret, SecretKind, SecretMount};
 use berth_model::service::{
     FailureAction, RestartCondition, ServiceDefinition, ServiceSpec, TaskRestart, UpdateOrder,
-    UpdatePolicy,
+    UpdatePolicy, WrittenTmpfs,
 };
 use berth_model::view::{
     FileReference, HealthCheckRequest, MountKind, MountRequest, RolloutFailureAction, RolloutOrder,
@@ -101,7 +101,7 @@ fn mount(defined: MountDefinition, service: &ServiceDefinition) -> MountRequest 
             (Some(MountKind::Files), path, Some(source), read_only)
         }
         MountDefinition::Tmpfs(tmpfs) => {
-            let (read_only, size, options) =
+            let WrittenTmpfs { read_only, size, options } =
                 stored::tmpfs_as_written(&tmpfs, &service.tmpfs_options);
             (mount.size_bytes, mount.options) = (size.map(|it| it.0), options);
             (Some(MountKind::Tmpfs), tmpfs.path, None, read_only)

@@ -76,6 +76,8 @@ pub struct Mover {
     /// The tasks whose service could not spare them when their drain last failed. Their backoff ends
     /// as soon as it can.
     awaiting_replicas: BTreeSet<ContainerId>,
+    /// The tasks that the last plan left to [`Self::plan_clearing`].
+    unmovable: Vec<ContainerId>,
     topology: (u64, u64),
     next_crowded: usize,
     balancers: BTreeMap<ClusterId, Balancer>,
@@ -112,7 +114,7 @@ impl Mover {
         let (mut commands, mut after) = (self.reservations.plan(fleet, now), None);
         for vm in fleet.drains().flat_map(|(host, _)| fleet.placed_on(host)) {
             if fleet.check_minimum(vm).is_ok()
-                && fleet.needs_eviction(vm)
+                && (self.unmovable.contains(&vm.id) || fleet.needs_eviction(vm))
                 && after.get_or_insert_with(|| fleet.clone()).project_eviction(vm.id)
             {
                 commands.push(CommandBody::Protection(Box::new(ProtectionCommand::EvictTask {
@@ -174,6 +176,7 @@ impl Mover {
             other_steps(self, &mut round);
         }
         let proposals = round.proposals;
+        self.unmovable = round.unmovable;
         self.history = history;
         proposals
     }

@@ -63,6 +63,8 @@ pub(super) struct Round<'a> {
     in_flight: Option<Fleet>,
     margins: Margins,
     pub proposals: Vec<MoveProposal>,
+    /// The tasks that a drain has to stop, because it found no target.
+    pub unmovable: Vec<ContainerId>,
     pub searches_left: u32,
     /// Once this returns true, no further search starts.
     pub is_cancelled: &'a dyn Fn() -> bool,
@@ -104,6 +106,7 @@ impl<'a> Round<'a> {
             in_flight: None,
             margins: Margins::default(),
             proposals,
+            unmovable: Vec::new(),
             searches_left: max_searches,
             is_cancelled: &|| false,
         }
@@ -126,7 +129,15 @@ impl<'a> Round<'a> {
         }
         let name = self.fleet.host(host).map_or("", |host| host.facts.name.as_str());
         let reason = MigrationReason::new(Cause::Drain, format!("{name} is being drained"));
-        self.search(id, reason, |_, other| other.id != host, |_, _| true)
+        let attempt = self.search(id, reason, |_, other| other.id != host, |_, _| true);
+        let is_final = matches!(&attempt, MoveAttempt::Stuck(Rejection::Immovable { why, .. }) if !why.is_transient());
+        if !is_final || !self.projected.container(id).is_some_and(|vm| self.projected.may_evict(vm))
+        {
+            return attempt;
+        }
+        self.unmovable.push(id);
+        self.projected = self.projected.without(&[Victim::ContainerVm(id)]);
+        MoveAttempt::NotNeeded
     }
 
     /// Plans a move to a host on which the container VM violates fewer required rules, and no

@@ -72,7 +72,8 @@ fn room_for_history(fleet: &Fleet, service: &Service) -> usize {
 }
 
 fn holds_needed_address(fleet: &Fleet, vm: &ContainerVm) -> bool {
-    fleet.services_of(vm.endpoint()).any(super::cannot_create) && fleet.is_on_full_network(vm)
+    fleet.services_of(vm.endpoint()).any(super::cannot_create)
+        && fleet.full_networks_of(vm).next().is_some()
 }
 
 /// Whether the drain of a cluster might have to move the stopped container VM's disk or pin.

@@ -50,7 +50,7 @@ pub struct ServicePlan {
     pub version: u64,
     /// All steps except `Add`, `Start` and `Report`.
     pub steps: Vec<ServiceStep>,
-    /// The tasks to create, ordered by slot.
+    /// The tasks to create, ordered by slot. Replacements come first, because they need no more quota.
     pub add: Vec<Vacancy>,
     /// The tasks to start, ordered by slot.
     pub start: Vec<ContainerId>,
@@ -163,7 +163,7 @@ fn make_plan(
         plan = planner.run(&tasks);
     }
     plan.steps.truncate(BATCH_MAX);
-    plan.add.sort_by_key(|vacancy| vacancy.slot);
+    plan.add.sort_by_key(|vacancy| (vacancy.attempt == 0, vacancy.slot));
     plan.add.truncate(BATCH_MAX);
     plan.start.truncate(BATCH_MAX);
     plan
@@ -227,7 +227,10 @@ impl<'a> Planner<'a> {
             (Some(current), []) => self.follow_new(current),
             (Some(current), [old, ..]) => {
                 self.unfinished += 1;
-                if self.is_paused && current.vm.has_ended() && !old.vm.has_ended() {
+                // An old task that has ended can restart only once it has the slot to itself.
+                let is_hopeless = status::refusal(current.vm).is_some()
+                    || self.is_paused && !self.fleet.is_ready(current.vm);
+                if self.is_paused && current.vm.has_ended() || is_hopeless && old.vm.has_ended() {
                     self.retire(current.vm);
                     return;
                 }
@@ -287,7 +290,9 @@ impl<'a> Planner<'a> {
     /// resumed update tries such a slot again.
     fn follow_final(&mut self, ended: TaskVm<'a>) {
         let rollout = self.service.rollout.as_ref().filter(|it| it.state.is_running());
-        if ended.has_succeeded(&self.service.spec.template.restart) {
+        if ended.has_succeeded(&self.service.spec.template.restart)
+            && !ended.fails(self.fleet, self.policy, self.now)
+        {
             self.has_proof = true;
         } else if rollout.is_some_and(|it| ended.vm.meta.created < it.index) {
             self.unfinished += 1;
@@ -307,8 +312,10 @@ impl<'a> Planner<'a> {
         if !self.has_passed(due) {
             return true;
         }
-        if cannot_create(self.service) {
-            // The ended task may hold the quota that its successor lacks.
+        if cannot_create(self.service)
+            && (!self.is_paused || ended.task.template == self.service.spec.template.id)
+        {
+            // The ended task may hold the address or the volume quota that its successor lacks.
             self.plan.steps.push(ServiceStep::Remove(ended.vm.id));
         } else {
             self.add(ended.task.slot, ended.task.template, attempt);

@@ -59,6 +59,11 @@ impl<'a> Successors<'a> {
         let leaving =
             self.tasks.iter().filter(|it| slots.contains(&it.task.slot) || !it.is_active());
         let fleet = Arc::new(self.fleet.without_tasks(&Vec::from_iter(leaving.map(|it| it.vm.id))));
+        if let Some(full) =
+            fleet.full_networks_of(&self.after(first.vm)).find(|it| it.outer.is_none())
+        {
+            return Err(format!("network {} has no free address", full.name));
+        }
         let mut index = PlacementIndex::new(Arc::clone(&fleet));
         let earlier = fleet.unplaced().take(WAITING_MAX).filter(|vm| {
             matches!(vm.state, VmState::Waiting { .. })

@@ -193,7 +193,9 @@ fn container_moves(
         let vm = after.container(id)?;
         if vm.state.charged().is_none()
             && after.drain_of(from).is_some_and(|it| it.migrates())
-            && before.container(id).is_some_and(|it| before.needs_eviction(it))
+            && before
+                .container(id)
+                .is_some_and(|it| before.needs_eviction(it) || before.may_evict(it))
         {
             return Some(Obstacle::Blocker(
                 "it stops until a host is free, because its service can spare it".to_owned(),

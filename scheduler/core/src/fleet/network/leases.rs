@@ -156,9 +156,12 @@ impl Fleet {
         }
     }
 
-    pub(crate) fn is_on_full_network(&self, vm: &ContainerVm) -> bool {
-        let mut networks = nics(vm).filter_map(|nic| self.network(nic.network));
-        networks.any(|it| self.indexes.first_free_address(it, 0).is_none())
+    pub(crate) fn full_networks_of<'a>(
+        &'a self,
+        vm: &'a ContainerVm,
+    ) -> impl Iterator<Item = &'a Network> {
+        let networks = nics(vm).filter_map(|nic| self.network(nic.network));
+        networks.filter(|it| self.indexes.first_free_address(it, 0).is_none())
     }
 
     /// All container VMs with a NIC on the network, including stopped VMs.

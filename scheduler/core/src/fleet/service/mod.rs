@@ -228,7 +228,9 @@ impl Fleet {
         };
         if spec != *service.spec {
             let replaced = std::mem::replace(&mut service.spec, Arc::new(spec));
-            if unfinished.is_none_or(RolloutState::is_rollback) {
+            // The target of an unfinished rollback did run once, but the previous spec ran last.
+            let is_best = service.previous.is_none() || !self.has_safeguards();
+            if unfinished.is_none_or(|it| it.is_rollback() && is_best) {
                 service.previous = Some(replaced);
             }
         }
@@ -270,7 +272,10 @@ impl Fleet {
         self.choose_slots(at, &service);
         let action = if is_stored { DockerAction::Updated } else { DockerAction::Created };
         self.emit_service_event(at, &service, action);
+        let tasks = self.port_network(&service).into_iter().flat_map(|_| self.tasks_of(service.id));
+        let reachable = Vec::from_iter(tasks.map(|vm| vm.id));
         self.put_service(service);
+        reachable.into_iter().for_each(|id| self.announce_everywhere(at, id));
         // A lower minimum may allow a preemption.
         self.note_opportunity(at.index);
         Ok(())

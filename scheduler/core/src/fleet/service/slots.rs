@@ -13,6 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Standing {
     Ready,
+    /// Ready, but in a version that has not completed, and not yet for the monitor time.
+    Unproven,
     Placed,
     Waiting,
     Ended,
@@ -63,7 +65,7 @@ impl Fleet {
     fn slot_candidates(&self, service: &Service) -> Vec<Candidate<'_>> {
         let mut all = BTreeMap::new();
         for vm in self.tasks_of(service.id).filter(|vm| is_active(vm)) {
-            let (Some(task), own) = (vm.task(), self.standing(vm)) else { continue };
+            let (Some(task), own) = (vm.task(), self.standing(service, vm)) else { continue };
             let best = all.entry(task.slot).or_insert(own);
             *best = std::cmp::min_by_key(*best, own, |it| it.0);
         }
@@ -73,10 +75,16 @@ impl Fleet {
         all.into_iter().collect()
     }
 
-    fn standing(&self, vm: &ContainerVm) -> (Standing, Option<&Host>) {
+    fn standing(&self, service: &Service, vm: &ContainerVm) -> (Standing, Option<&Host>) {
+        let new = vm.task().filter(|it| it.template == service.spec.template.id);
+        let is_unproven = new.and_then(|it| it.ready_at).is_some_and(|at| {
+            super::unfinished(service).is_some()
+                && self.time().0 < at.0.saturating_add(service.policy().monitor_ms)
+        });
         let host = vm.state.charged().and_then(|(host, _)| self.host(host));
         match host.filter(|it| it.is_connected()) {
             _ if vm.has_ended() || vm.state.is_stopping() => (Standing::Ended, None),
+            Some(_) if self.is_ready(vm) && is_unproven => (Standing::Unproven, host),
             Some(_) if self.is_ready(vm) => (Standing::Ready, host),
             Some(_) => (Standing::Placed, host),
             None => (Standing::Waiting, None),

@@ -161,8 +161,18 @@ impl Fleet {
         extension
             .set(Setting::Task(Task { attempt, ..new_task(service.id, slot, batch.template) }));
         let new = NewContainer { id, name, spec, labels: Default::default(), reservation: None };
-        self.create_container(at, new, extension)?;
-        ended.into_iter().for_each(|task| self.retire(at, task));
+        // The new task takes over the quota of its predecessors.
+        let held =
+            ended.iter().filter_map(|id| self.container(*id)).filter(|_| self.has_safeguards());
+        let held = Vec::from_iter(held.map(usage_at_rest));
+        held.iter().for_each(|it| self.account_usage(at.endpoint, *it, Way::Out));
+        let created = self.create_container(at, new, extension);
+        held.iter().for_each(|it| self.account_usage(at.endpoint, *it, Way::In));
+        created?;
+        for task in ended {
+            self.retire(at, task);
+            self.take_out_of_quota(at, task);
+        }
         Ok(())
     }
 
@@ -178,14 +188,15 @@ impl Fleet {
         let _ = self.stop_container(at, id, None);
         if self.container(id).is_some_and(is_active) {
             self.change_task(at, id, |task| task.phase = phase);
-            if phase == TaskPhase::Failed && self.has_safeguards() {
+            if phase == TaskPhase::Failed {
                 self.take_out_of_quota(at, id);
             }
         }
     }
 
     fn take_out_of_quota(&mut self, at: ApplyContext, id: ContainerId) {
-        let Some(vm) = self.container(id) else { return };
+        let counts = |vm: &&ContainerVm| self.has_safeguards() && !vm.extension.outside_quota();
+        let Some(vm) = self.container(id).filter(counts) else { return };
         self.account_usage(vm.endpoint(), usage_at_rest(vm), Way::Out);
         self.change_container(at, id, |vm| vm.extension.set(Setting::OutsideQuota));
     }

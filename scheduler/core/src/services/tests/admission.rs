@@ -247,7 +247,7 @@ fn growth_of_tasks_is_refused_in_advance_only_if_the_reserve_is_the_obstacle() {
 
 #[test]
 fn rollback_to_larger_tasks_is_new_demand_only_after_the_update_has_completed() {
-    for (smaller, restored) in [("fault=crash", 3), ("", 0)] {
+    for (smaller, restored) in [("fault=crash", 3), ("", 1)] {
         let mut driver = guarded(ONE).deploy(service_spec(3, template(1, "cpus=2")));
         driver.apply(CommandBody::DrainHost { host: host_id(3) }).unwrap();
         driver.settle();

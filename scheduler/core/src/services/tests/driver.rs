@@ -1,7 +1,7 @@
 //! Plays the leader and the nodes of a test cell. Every step, placement and move that is planned on
 //! the current fleet must be accepted, except the creation and start of tasks.
 //!
-//! The label `fault` makes a task `crash`, become `unhealthy`, or `hang` before it is healthy.
+//! The label `fault` makes a task `crash`, `quit`, become `unhealthy`, or `hang` before it is healthy.
 
 use super::*;
 use crate::assignment::assignment_for;
@@ -277,6 +277,7 @@ fn fact_of(fleet: &Fleet, container: ContainerId, order: &VmOrder, now: Timestam
                     Some(Fact::VmStarted { container, epoch, started_at: now })
                 }
                 _ if vm.health != Some(Health::Starting) => None,
+                Some("quit") => Some(exited(0)),
                 Some("crash") => Some(exited(1)),
                 Some("unhealthy") => Some(checked(Health::Unhealthy)),
                 Some(_) => None,

@@ -82,3 +82,18 @@ fn replicas_spread_into_another_cluster_only_if_their_service_asks_for_that() {
         assert_eq!(driver.cell.fleet.placed_on(host_id(3)).count(), moved);
     }
 }
+
+#[test]
+fn drain_of_a_full_cell_stops_tasks_only_if_their_service_can_spare_all_on_the_host() {
+    for (min_ready, ready) in [(None, 4), (Some(2), 2)] {
+        let mut driver = Driver::new(2)
+            .deploy(ServiceSpec { min_ready, ..service_spec(4, template(1, "cpus=2")) });
+        let host = host_id(1);
+        driver.apply(CommandBody::DrainHost { host }).unwrap();
+        driver.run(60_000);
+        assert_eq!(driver.status().ready, ready);
+        driver.apply(CommandBody::SetMaintenance { host, maintenance: false }).unwrap();
+        driver.run(60_000);
+        driver.assert_converged();
+    }
+}

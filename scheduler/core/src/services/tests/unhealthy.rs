@@ -82,10 +82,12 @@ fn scale_down_keeps_one_replica_in_each_rack_without_a_migration() {
 
 #[test]
 fn failed_version_stays_failed_after_a_retry_or_a_scale_to_zero() {
-    for counts in [[1, 1, 1], [1, 0, 1]] {
+    for (counts, fault) in
+        [([1, 1, 1], "fault=crash"), ([1, 0, 1], "fault=crash"), ([1, 1, 1], "fault=quit")]
+    {
         let mut driver = Driver::new(1).deploy(web(1));
         for replicas in counts {
-            driver.settle_on(service_spec(replicas, without_restart(2, "fault=crash")));
+            driver.settle_on(service_spec(replicas, without_restart(2, fault)));
         }
         assert_eq!(driver.service().state(), Some(RolloutState::Paused));
         driver.settle_on(service_spec(1, template(3, "fault=crash")));
@@ -222,4 +224,47 @@ fn addresses_of_removed_tasks_are_reused_only_after_all_others() {
         driver.settle();
     }
     assert_eq!(seen, [3, 4, 5, 6, 3]);
+}
+
+#[test]
+fn old_task_restarts_in_its_own_version_beside_a_bad_update_even_at_a_full_quota() {
+    let crashing = service_spec(2, template(2, "fault=crash"));
+    for (next, containers) in
+        [(start_first(service_spec(2, template(2, "cpus=9"))), None), (crashing, Some(2))]
+    {
+        let mut driver = Driver::new(1).deploy(web(2));
+        driver.limit(Quota { containers, ..Quota::default() });
+        driver.settle_on(next);
+        let mut serving = driver.active();
+        serving.retain(|id| driver.vm(*id).is_serving());
+        driver.exit(serving[0], 1);
+        driver.settle();
+        assert_eq!(driver.status().ready as usize, serving.len());
+    }
+}
+
+#[test]
+fn scale_down_in_a_rollout_keeps_the_proven_task() {
+    let mut driver = Driver::new(1).deploy(web(2));
+    let (old, update) =
+        (driver.active()[1], UpdatePolicy { monitor_ms: 500_000, ..Default::default() });
+    let next = |replicas| ServiceSpec {
+        update,
+        min_ready: Some(1),
+        ..service_spec(replicas, template(2, ""))
+    };
+    for replicas in [2, 1] {
+        driver.update(next(replicas));
+        driver.run(30_000);
+    }
+    assert_eq!(driver.active(), [old]);
+}
+
+#[test]
+fn failed_rollback_leaves_the_last_completed_version_as_the_previous_spec() {
+    let mut driver = Driver::new(1).deploy(service_spec(2, template(1, "fault=crash")));
+    driver.settle_on(service_spec(2, template(2, "")));
+    driver.roll_back();
+    driver.update(service_spec(2, template(3, "")));
+    assert_eq!(driver.service().previous.as_ref().unwrap().template.id, 2);
 }

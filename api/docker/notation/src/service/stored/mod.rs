@@ -14,11 +14,11 @@ use crate::volume::mounts::{self, Mount};
 use crate::{Invalid, fields};
 use berth_model::container::definition::{ContainerDefinition, MountDefinition};
 use berth_model::guest::TmpfsMount;
-use berth_model::service::{ServiceDefinition, ServiceSpec};
+use berth_model::service::{ServiceDefinition, ServiceSpec, WrittenTmpfs};
 use berth_model::{Bytes, MilliCpus};
 use std::collections::BTreeMap;
 
-type TmpfsOptions = BTreeMap<String, Vec<String>>;
+type TmpfsOptions = BTreeMap<String, WrittenTmpfs>;
 
 pub fn decode(spec: &ServiceSpec) -> Result<ServiceDefinition, Invalid> {
     let (task, template) = (ServiceRequest::decode(&spec.document)?.task_template, &spec.template);
@@ -62,14 +62,13 @@ pub fn encode(
     ServiceRequest::read(merge::merge(&stored.document(), &before, &wanted))
 }
 
-/// Returns the read-only flag and the size of a tmpfs, unless its options have them, and the options.
-pub fn tmpfs_as_written(
-    mount: &TmpfsMount,
-    written: &TmpfsOptions,
-) -> (bool, Option<Bytes>, Vec<String>) {
-    let options = written.get(&mount.path).cloned().unwrap_or_else(|| tmpfs::options(mount));
-    let has = |name| options.iter().any(|it| it.split('=').next() == Some(name));
-    (mount.read_only && !has("ro"), mount.size.filter(|_| !has("size")), options)
+pub fn tmpfs_as_written(mount: &TmpfsMount, written: &TmpfsOptions) -> WrittenTmpfs {
+    let plain = || WrittenTmpfs {
+        read_only: mount.read_only,
+        size: mount.size,
+        options: tmpfs::options(mount),
+    };
+    written.get(&mount.path).cloned().unwrap_or_else(plain)
 }
 
 fn container(mut task: TaskTemplate) -> Result<(ContainerDefinition, TmpfsOptions), Invalid> {
@@ -103,6 +102,8 @@ fn mount(mut entry: Mount, written: &mut TmpfsOptions) -> Result<MountDefinition
     let (mount, stored) = (tmpfs::of_mount(&entry)?, entry.tmpfs_options.unwrap_or_default());
     let mode = stored.mode.filter(|it| *it != 0).map(|mode| format!("mode={mode:o}"));
     let options = stored.options.iter().flatten().map(|option| option.join("="));
-    written.insert(path.clone(), options.chain(mode).collect());
+    let size = stored.size_bytes.filter(|it| *it > 0).map(|it| Bytes(it.unsigned_abs()));
+    let (read_only, options) = (entry.read_only == Some(true), options.chain(mode).collect());
+    written.insert(path.clone(), WrittenTmpfs { read_only, size, options });
     Ok(MountDefinition::Tmpfs(TmpfsMount { path, ..mount }))
 }

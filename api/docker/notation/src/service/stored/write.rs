@@ -16,6 +16,7 @@ use berth_model::container::definition::{
 use berth_model::secret::SecretMount;
 use berth_model::service::{
     FailureAction, RestartCondition, ServiceDefinition, TaskRestart, UpdateOrder, UpdatePolicy,
+    WrittenTmpfs,
 };
 use serde_json::Map;
 
@@ -93,7 +94,7 @@ fn task(container: ContainerDefinition, written: &TmpfsOptions) -> TaskTemplate 
     let StorageDefinition { mounts, volumes_from: _, declared: _, driver: _ } = storage;
     let mounts = mounts.iter().map(|mount| {
         let MountDefinition::Tmpfs(tmpfs) = mount else { return document::mount(mount) };
-        let (read_only, size, options) = tmpfs_as_written(tmpfs, written);
+        let WrittenTmpfs { read_only, size, options } = tmpfs_as_written(tmpfs, written);
         document::tmpfs_mount(&tmpfs.path, read_only, size.map(|it| it.0), &options)
     });
     let [memory_bytes, reserved] = [memory, memory_reservation].map(|it| Some(it?.0.cast_signed()));

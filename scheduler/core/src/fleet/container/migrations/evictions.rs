@@ -1,4 +1,4 @@
-//! A drain stops a task that cannot move because every other host has its service's maximum of replicas. The task
+//! A drain stops a task that cannot move, if its service can spare it. The task
 //! starts again when a host is free.
 
 use super::immovable;
@@ -7,10 +7,34 @@ use crate::fleet::{ApplyContext, Fleet};
 use berth_model::availability::{HaPolicy, Mobility};
 use berth_model::change::Answer;
 
-use berth_model::{Change, ContainerId, ContainerVm, Filter, Host, Record, Rejection};
+use berth_model::{Change, ContainerId, ContainerVm, Filter, Host, Record, Rejection, ServiceId};
 
 impl Fleet {
-    /// Whether a drain of its host has to stop the container VM.
+    /// Whether a drain may stop the container VM if it finds no target. The service must be able to
+    /// spare all its tasks on the drained hosts, or the stop would not help the drain.
+    pub(crate) fn may_evict(&self, vm: &ContainerVm) -> bool {
+        let host_of = |vm: &ContainerVm| self.host(vm.state.charged()?.0);
+        let service = vm.task().and_then(|task| self.service(task.service));
+        let Some((service, own)) = service.zip(host_of(vm)) else { return false };
+        let mut staying = self.tasks_of(service.id).filter(|it| {
+            self.is_ready(it) && host_of(it).is_some_and(|it| it.id != own.id && !it.maintenance)
+        });
+        self.is_evictable(vm, service.id)
+            && self.check_minimum(vm).is_ok()
+            && vm.spec.exported_volumes().next().is_none()
+            && self.cluster(own.cluster).is_some_and(|it| it.drain.is_none())
+            && staying.nth(service.spec.minimum().saturating_sub(1) as usize).is_some()
+    }
+
+    fn is_evictable(&self, vm: &ContainerVm, service: ServiceId) -> bool {
+        self.has_safeguards()
+            && self.may_leave(vm).is_ok()
+            && self.check_live_migratable(vm).is_ok()
+            && HaPolicy::of(&vm.spec).mobility != Mobility::Never
+            && self.hold_on(&Record::Service(service)).is_none()
+    }
+
+    /// Whether every other host has the service's maximum of replicas, so that a drain need not search.
     pub(crate) fn needs_eviction(&self, vm: &ContainerVm) -> bool {
         let service = vm.task().and_then(|task| self.service(task.service));
         let limit = service.and_then(|it| Some((it.id, it.spec.template.placement.max_per_host?)));
@@ -35,11 +59,7 @@ impl Fleet {
                     .is_err_and(|why| matches!(why.filter(), Filter::Availability | Filter::Rules))
         };
         let mut targets = self.hosts().filter(is_target).peekable();
-        self.has_safeguards()
-            && self.may_leave(vm).is_ok()
-            && self.check_live_migratable(vm).is_ok()
-            && HaPolicy::of(&vm.spec).mobility != Mobility::Never
-            && self.hold_on(&Record::Service(service)).is_none()
+        self.is_evictable(vm, service)
             && self
                 .service(service)
                 .is_some_and(|it| it.spec.minimum() > 0 || self.ready_replicas(service) > 1)
@@ -57,7 +77,7 @@ impl Fleet {
         let is_drained = vm.state.charged().is_some_and(|(host, _)| {
             self.drain_of(host).is_some() && self.hold_on(&Record::Host(host)).is_none()
         });
-        if !is_drained || !self.needs_eviction(vm) {
+        if !is_drained || !(self.needs_eviction(vm) || self.may_evict(vm)) {
             return Err(Rejection::ServiceConflict("no drain has to stop the task".to_owned()));
         }
         self.check_minimum(vm).map_err(|why| immovable(vm, why))?;

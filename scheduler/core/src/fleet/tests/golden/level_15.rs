@@ -160,6 +160,7 @@ fn encodings_of_service_settings_and_events_are_stable() {
         Setting::OldFrontends(std::sync::Arc::new([(2, Default::default())].into())),
         Setting::SlotRestarts(vec![berth_model::Timestamp(3)].into()),
         Setting::OutsideQuota,
+        Setting::DockerSocket,
         Setting::LastAddress([4; 4].into()),
         DockerEventSubject::Service {
             id: ServiceId::from_bytes([5; 32]).of_template(6),
@@ -171,5 +172,5 @@ fn encodings_of_service_settings_and_events_are_stable() {
             is_config: true,
         },
     );
-    expect![""].assert_eq(&hex(&encode(&all)));
+    expect!["1c01011d01020000001e01031f21200404040404200505050505050505050505050505050500000000746d706c0000000000000006010161016205200707070707070707070707070707070707070707070707070707070707070707016301"].assert_eq(&hex(&encode(&all)));
 }
