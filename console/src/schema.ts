@@ -398,6 +398,7 @@ export interface components {
             default_memory_bytes: number;
             deleting?: boolean;
             disk_limits: components["schemas"]["DiskLimitsView"];
+            docker_socket: boolean;
             endpoint: string;
             id: string;
             image_bytes: number;

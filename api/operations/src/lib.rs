@@ -31,6 +31,7 @@ pub mod controllers;
 pub mod docker_socket;
 mod error;
 pub mod event_publisher;
+mod socket_relay;
 
 pub mod image_prefetch;
 pub mod images;

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 async fn prepare(cell: &Cell) {
     cell.until(|fleet| fleet.feature_level() >= FeatureLevel::SAFEGUARDS).await;
     cell.load_busybox().await;
+    cell.send("/swarm/init", json!({})).await.expect(200);
 }
 
 fn spec(name: &str, image: &str) -> Value {

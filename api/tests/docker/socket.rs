@@ -39,7 +39,13 @@ fn socket_serves_only_lists_inspect_and_events_of_its_own_endpoint_whatever_the_
         let foreign = cell.tenant("other").await.run("db", json!({})).await;
         let listed = http::get(socket, "/containers/json").await.expect(200);
         assert_eq!((&listed[0]["Names"][0], &listed[1]), (&json!("/proxy"), &Value::Null));
-        assert_eq!(listed[0]["Mounts"][0]["Source"], "/var/run/docker.sock");
+        assert!(
+            listed[0]["Mounts"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .any(|it| it["Source"] == "/var/run/docker.sock")
+        );
         http::get(socket, &format!("/containers/{foreign}/json")).await.expect(404);
         admin
             .with("berth-endpoint", "other")

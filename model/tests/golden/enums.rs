@@ -128,17 +128,18 @@ fn guest_operation_encodings_are_stable() {
     check(
         &operations,
         &expect![[r#"
-        Processes 00
-        Changes 01
-        Look 02022f70
-        Pack 03022f70
-        Unpack 04022f700101016f
-        Export 05
-        PackChanges 06
-        Files 070101022f70
-        Connect 08022f70
-        UnpackOffline 09022f70010001022f7003
-    "#]],
+            Processes 00
+            Changes 01
+            Look 02022f70
+            Pack 03022f70
+            Unpack 04022f700101016f
+            Export 05
+            PackChanges 06
+            Files 070101022f70
+            Connect 08022f70
+            UnpackOffline 09022f70010001022f7003
+            Accept 0a07
+        "#]],
     );
     check(
         &[Direct, Forwarded { is_new: true }, ReadOnly, Tmpfs],

@@ -26,9 +26,12 @@ const IMPORT: &str = r#"mkdir -p $STATE/image/lib64; cd $STATE/image
 #[test]
 fn every_request_through_traefik_reaches_its_own_service() {
     if !ran_as_root() {
-        let namespaces = BridgedNamespaces::create("trf", 67, 1);
-        let _claims = Claims::begin();
-        namespaces.handles()[0].within(|| check(&Cell::up_with("trf", PORT_BASE, &[])));
+        let (_claims, namespaces) = (Claims::begin(), BridgedNamespaces::create("tro", 67, 1));
+        // The namespace can be removed only from outside, so a panic must not leave this thread in it.
+        let run = || std::panic::catch_unwind(|| check(&Cell::up_with("trf", PORT_BASE, &[])));
+        namespaces.handles()[0]
+            .within(run)
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
     }
 }
 

@@ -7,7 +7,7 @@
 use super::tasks;
 use crate::access::Caller;
 use crate::controllers::driver::{Controller, PAUSE_AFTER_PANIC, Pass, PassError};
-use crate::docker_socket::controller::DockerSockets;
+use crate::socket_relay::DockerSockets;
 use crate::task_template::sample_task;
 use crate::{Cause, Context, ErrorKind, OperationError, Operations, View, clock};
 use berth_model::command::Principal;

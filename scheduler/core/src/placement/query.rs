@@ -183,7 +183,7 @@ impl<'a> PlacementQuery<'a> {
             disks: Disks::Anywhere,
             numa: None,
             load: self.load,
-            recovers: self.recovers,
+            recovers: self.recovers && self.load == LoadBasis::Now,
             origin: None,
             anchor: self.anchor,
         }

@@ -1,7 +1,5 @@
 //! The permission to use the [Docker socket in a container](berth_model::docker_socket).
 
-pub(crate) mod controller;
-
 use crate::access::Caller;
 use crate::{OperationError, Operations, View};
 use berth_docker_notation::POD_ADVICE;
@@ -50,7 +48,7 @@ pub(crate) fn check_mounts(
     }
 }
 
-fn refusal(fleet: &Fleet, endpoint: EndpointId) -> Option<String> {
+pub(crate) fn refusal(fleet: &Fleet, endpoint: EndpointId) -> Option<String> {
     let Some(endpoint) = fleet.endpoint(endpoint) else {
         return Some("only a container of an endpoint can have the Docker socket".to_owned());
     };

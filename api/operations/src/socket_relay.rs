@@ -3,9 +3,9 @@
 //! Guarantees: a withdrawn permission closes the open connections, and no later input of the container
 //! is parsed. While no leader serves a socket, new connections wait in its backlog.
 
-use super::refusal;
 use crate::Operations;
 use crate::controllers::driver::{Controller, Job, Pass, PassError};
+use crate::docker_socket::refusal;
 use crate::streams::{NodeStream, StreamChunk};
 use berth_model::container::guest_operation::GuestOperation;
 use berth_model::docker_socket::{DOCKER_SOCKET_LABEL, SocketMount};
