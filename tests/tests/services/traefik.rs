@@ -53,7 +53,7 @@ fn check(cell: &Cell) {
 
     claim("the stack is refused until an admin allows the socket");
     let allow = "endpoint set default --docker-socket true";
-    assert!(shell(cell, DEPLOY).unwrap_err().contains(allow));
+    assert!(shell(cell, DEPLOY).expect_err("a refusal").contains(allow));
     berth(allow);
     ok(DEPLOY);
     await_tasks(2, 2);

@@ -267,7 +267,13 @@ impl<'a> Planner<'a> {
 
     /// Follows a task of the current template.
     fn follow_new(&mut self, new: TaskVm<'a>) {
-        if new.vm.has_ended() && !self.replace(new) {
+        // A rollout does not wait for the restart delay of an earlier failure.
+        let rollout = self.service.rollout.as_ref().filter(|it| it.state.is_running());
+        let is_retried = rollout.is_some_and(|it| {
+            new.vm.meta.created < it.index
+                && matches!(new.vm.state, VmState::Exited { finished_at, .. } if finished_at < it.started_at)
+        });
+        if new.vm.has_ended() && (is_retried || !self.replace(new)) {
             return self.follow_final(new);
         }
         let (slot, UpdatePolicy { delay_ms, monitor_ms, .. }) = (new.task.slot, *self.policy);

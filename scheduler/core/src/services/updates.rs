@@ -40,7 +40,11 @@ impl<'a> Planner<'a> {
     pub(super) fn update_ended(&mut self) {
         let ended = std::mem::take(&mut self.ended);
         let Some(first) = ended.first() else { return };
-        let keeps_version = self.is_paused || self.check_successors(&[*first]).is_err();
+        let obstacle = (!self.is_paused).then(|| self.check_successors(&[*first]).err()).flatten();
+        if let Some(reason) = &obstacle {
+            self.hold(&format!("its successor could not start: {reason}"));
+        }
+        let keeps_version = self.is_paused || obstacle.is_some();
         for old in ended {
             let is_known = self.service.template(old.task.template).is_some();
             if !(keeps_version && is_known && (self.replace(old) || self.is_paused)) {

@@ -268,3 +268,20 @@ fn failed_rollback_leaves_the_last_completed_version_as_the_previous_spec() {
     driver.update(service_spec(2, template(3, "")));
     assert_eq!(driver.service().previous.as_ref().unwrap().template.id, 2);
 }
+
+#[test]
+fn long_restart_delay_neither_hides_an_obstacle_nor_delays_a_retry() {
+    let restart = TaskRestart { delay_ms: 3_600_000, ..TaskRestart::default() };
+    let spec = |id, labels| service_spec(3, Template { restart, ..template(id, labels) });
+    let mut driver = Driver::new(1).deploy(spec(1, ""));
+    driver.exit(driver.active()[0], 1);
+    driver.settle_on(spec(2, "cpus=9"));
+    driver.assert_problem("no suitable host");
+    for created in [4, 5] {
+        driver.settle_on(spec(3, "fault=crash"));
+        assert_eq!(
+            (driver.tasks_created, driver.service().state()),
+            (created, Some(RolloutState::Paused))
+        );
+    }
+}
