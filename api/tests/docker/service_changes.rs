@@ -166,7 +166,6 @@ fn update_keeps_the_task_if_its_successor_would_get_no_volume_or_address() {
     with_networks(1, |cell| async move {
         prepare(&cell).await;
         let place = StorePlace::Datastore { datastore: node::SHARED, folder: "default".to_owned() };
-        cell.set_store_with_quota(DEFAULT_STORE, place, Some(berth_model::Bytes::mib(100))).await;
         let ipam = json!({"Config": [{"Subnet": "10.9.0.0/30"}]});
         cell.send("/networks/create", json!({"Name": "tiny", "IPAM": ipam})).await.expect(201);
         let [mut mounting, mut joining] = [(); 2].map(|()| spec("web", "busybox"));
@@ -176,7 +175,15 @@ fn update_keeps_the_task_if_its_successor_would_get_no_volume_or_address() {
         mounting["TaskTemplate"]["ContainerSpec"]["Mounts"] =
             json!([{"Type": "volume", "Source": "data", "Target": "/data"}]);
         joining["TaskTemplate"]["Networks"] = json!([{"Target": "tiny"}]);
-        for (next, reason) in [(mounting, "quota"), (joining, "no free address")] {
+        for (next, reason) in [(joining, "no free address"), (mounting, "quota")] {
+            if reason == "quota" {
+                cell.set_store_with_quota(
+                    DEFAULT_STORE,
+                    place.clone(),
+                    Some(berth_model::Bytes::mib(100)),
+                )
+                .await;
+            }
             update(&cell, &next).await.expect(200);
             cell.until(|fleet| fleet.service(id).unwrap().problem.is_some()).await;
             cell.get("/services/web").await.expect_text(200, reason);

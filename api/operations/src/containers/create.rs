@@ -162,13 +162,16 @@ pub async fn resolve(
 }
 
 impl PlannedContainer {
-    /// Returns the spec, if the container's named volumes exist or could be created.
+    /// Returns the spec, if the container's volumes exist or could be created.
     pub(crate) fn into_sample(
         mut self,
         context: &Context,
         view: &View,
+        predecessor: Option<&berth_model::ContainerVm>,
     ) -> Result<berth_model::ContainerSpec, OperationError> {
-        self.mounts.try_named_volumes(context, view, &self.new.spec).map(|()| self.new.spec)
+        let old = predecessor.into_iter().flat_map(|vm| vm.spec.mounted().into_keys());
+        let freed = old.filter(|id| view.fleet.volume(*id).is_some_and(|it| it.anonymous)).count();
+        self.mounts.try_volumes(context, view, &self.new.spec, freed).map(|()| self.new.spec)
     }
 
     /// Creates the container's volumes and network, then the container itself. Returns the Raft log

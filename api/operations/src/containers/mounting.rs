@@ -366,14 +366,15 @@ impl MountPlan {
         Ok(())
     }
 
-    /// Checks that the missing named volumes could be created.
-    pub(crate) fn try_named_volumes(
+    /// Checks that the missing volumes could be created, except `freed` anonymous ones that replace others.
+    pub(crate) fn try_volumes(
         &mut self,
         context: &Context,
         view: &View,
         spec: &ContainerSpec,
+        freed: usize,
     ) -> Result<(), OperationError> {
-        self.new.retain(|it| !it.own);
+        self.new.extract_if(.., |it| it.own).take(freed).for_each(drop);
         if self.new.is_empty() {
             return Ok(());
         }

@@ -259,14 +259,16 @@ impl Job {
     /// Plans again, with a task of the current template, so that no task stops without a successor.
     async fn checked_plan(&self) -> Option<ServicePlan> {
         let (service, id) = (self.service()?, self.id);
-        let mut all = self.view.fleet.tasks_of(id).filter_map(|vm| vm.task());
-        let next =
-            all.find(|it| it.phase == TaskPhase::Active && it.template != service.spec.template.id);
-        let slot = next.map_or(1, |it| it.slot);
+        let next = self.view.fleet.tasks_of(id).find(|vm| {
+            vm.task().is_some_and(|it| {
+                it.phase == TaskPhase::Active && it.template != service.spec.template.id
+            })
+        });
+        let slot = next.and_then(|vm| vm.task()).map_or(1, |it| it.slot);
         let names = sample_task(id, service.name(), slot, 0);
         let sample = tasks::plan(&self.context, &self.view, &service.spec.template, names).await;
         let sample = sample
-            .and_then(|(task, _)| task.into_sample(&self.context, &self.view))
+            .and_then(|(task, _)| task.into_sample(&self.context, &self.view, next))
             .map_err(|error| error.message);
         let fleet = Arc::clone(&self.view.fleet);
         let planned = tokio::task::spawn_blocking(move || {
