@@ -40,7 +40,11 @@ fn forced_update_asks_the_registry_only_for_a_pulled_tag_and_warns_if_that_fails
             cell.post(&format!("/images/app:prod/tag?repo={name}&tag=far")).await.expect(201);
             let mut spec = spec(name, &format!("{name}:far"));
             cell.send("/services/create", spec.clone()).await.expect(201);
-            assert_eq!(update(&cell, &spec).await.text().contains("may be outdated"), asks);
+            let resent = update(&cell, &spec).await.expect(200).to_string();
+            assert_eq!(
+                ["keeps its image", "cannot pull"].map(|it| resent.contains(it)),
+                [asks, false]
+            );
             spec["Labels"] = json!({"a": "b"});
             assert_eq!(update(&cell, &spec).await.expect(200)["Warnings"], json!([]));
             spec["TaskTemplate"]["ForceUpdate"] = json!(1);

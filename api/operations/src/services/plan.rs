@@ -1,7 +1,7 @@
 //! Resolves a service's definition against the endpoint: its image and its volumes.
 //!
-//! Guarantees: a change of only the replica count, ports, labels or policies keeps the image. Every
-//! other update follows a tag that has moved. A new template has passed the checks of a container create.
+//! Guarantees: while the task template is unchanged, a service keeps its image. A new template follows
+//! a tag that has moved, and has passed the checks of a container create.
 
 use super::{ResolvedService, tasks, volumes};
 use crate::images::pull::{self, PullEvent};
@@ -41,13 +41,22 @@ pub(super) async fn plan(
     volumes::check_other_services(view, id, &mut draft)?;
     let old = current.map(|service| &service.spec.template);
     let reference = draft.spec.template.image_reference.clone();
-    let unchanged = old.filter(|old| draft.template_id(old.image) == old.id);
-    let follows_tag = current.is_some_and(|it| {
-        // `docker service update --image` with the service's own tag sends such a spec.
-        let (template, document) = (Arc::clone(&it.spec.template), it.spec.document.clone());
-        let is_resent = *it.spec == ServiceSpec { template, document, ..draft.spec.clone() };
-        (unchanged.is_none() || is_resent) && may_have_moved(view, &reference)
-    });
+    let follows_tag = current.is_some() && may_have_moved(view, &reference);
+    if let Some(old) = old.filter(|old| draft.template_id(old.image) == old.id) {
+        draft.spec.template = Arc::clone(old);
+        // `--image` with the service's own tag sends the same spec as a client that writes it back.
+        let is_resent = |it: &Service| {
+            *it.spec == ServiceSpec { document: it.spec.document.clone(), ..draft.spec.clone() }
+        };
+        if follows_tag && current.is_some_and(is_resent) {
+            draft.warnings.push(format!(
+                "the service keeps its image; to pull {reference} again, use --force or `berth service restart`"
+            ));
+        }
+        return Ok(planned(id, draft, false));
+    }
+    // Find the errors that need no image before a pull, which may take long.
+    spec::check(&template.task(sample_task(id, &draft.spec.name, 1, 0))?.0)?;
     let newest = match credentials.clone() {
         _ if !follows_tag => Ok(None),
         Some(it) => pull_image(context, &reference, it).await.map(Some).map_err(|error| {
@@ -56,12 +65,6 @@ pub(super) async fn plan(
         None => Err(format!("image {reference} will be pulled if its tag has moved")),
     };
     let newest = newest.map_err(|warning| draft.warnings.push(warning)).unwrap_or(None);
-    if let Some(old) = unchanged.filter(|old| newest.is_none_or(|it| it == old.image)) {
-        draft.spec.template = Arc::clone(old);
-        return Ok(planned(id, draft, false));
-    }
-    // Find the errors that need no image before a pull, which may take long.
-    spec::check(&template.task(sample_task(id, &draft.spec.name, 1, 0))?.0)?;
     let image = match (newest.or(find_image(view, &reference, old)?), credentials) {
         (Some(image), _) => image,
         (None, Some(credentials)) => pull_image(context, &reference, credentials).await?,
