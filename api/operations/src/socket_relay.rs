@@ -6,7 +6,7 @@
 use crate::Operations;
 use crate::controllers::driver::{Controller, Job, Pass, PassError};
 use crate::docker_socket::refusal;
-use crate::streams::{NodeStream, StreamChunk};
+use crate::streams::{NodeStream, StreamChunk, StreamError};
 use berth_model::container::guest_operation::GuestOperation;
 use berth_model::docker_socket::{DOCKER_SOCKET_LABEL, SocketMount};
 use berth_model::stream::StreamRequest;
@@ -121,11 +121,16 @@ impl Socket {
             .host(self.host)
             .filter(|it| it.is_connected())?
             .clone();
-        let errand = GuestOperation::Accept { session };
-        let request =
-            StreamRequest::Errand { container: self.container, epoch: self.epoch, errand };
-        let mut stream = operations.streams.open(&host, request).await.ok()?;
-        let StreamChunk::Output { data, .. } = stream.receiver.next().await.ok()?? else {
+        let operation = GuestOperation::Accept { session };
+        let request = StreamRequest::Errand {
+            container: self.container,
+            epoch: self.epoch,
+            errand: operation,
+        };
+        let log = |error: StreamError| tracing::debug!(%error, container = %self.container.short(), "cannot serve the Docker socket");
+        let mut stream = operations.streams.open(&host, request).await.map_err(log).ok()?;
+        let StreamChunk::Output { data, .. } = stream.receiver.next().await.map_err(log).ok()??
+        else {
             return None;
         };
         Some((stream, data.get(1..)?.to_vec()))
