@@ -81,6 +81,28 @@ fn disk_of_another_service_is_refused_unless_both_only_read_it() {
 }
 
 #[test]
+fn slots_with_a_gap_are_refused_volumes_of_their_own() {
+    with_networks(1, |cell| async move {
+        prepare(&cell).await;
+        let place = StorePlace::Datastore { datastore: node::SHARED, folder: "default".to_owned() };
+        cell.set_store(DEFAULT_STORE, place).await;
+        let mut web = spec("web", "busybox");
+        web["Mode"] = json!({"Replicated": {"Replicas": 2}});
+        web["TaskTemplate"]["RestartPolicy"] = json!({"Condition": "none"});
+        let created = cell.send("/services/create", web.clone()).await.expect(201);
+        let id = created["ID"].as_str().unwrap().parse().unwrap();
+        cell.until(|fleet| fleet.ready_replicas(id) == 2).await;
+        let first = cell.fleet().tasks_of(id).next().unwrap().name.clone();
+        cell.post(&format!("/containers/{first}/kill")).await.expect(204);
+        web["Mode"] = json!({"Replicated": {"Replicas": 1}});
+        update(&cell, &web).await.expect(200);
+        web["TaskTemplate"]["ContainerSpec"]["Mounts"] =
+            json!([{"Type": "volume", "Source": "db-{{.Task.Slot}}", "Target": "/db"}]);
+        update(&cell, &web).await.expect_text(409, "scale it to 2 or to 0 first");
+    });
+}
+
+#[test]
 fn update_with_an_unmet_constraint_keeps_the_task_and_names_the_constraint() {
     with_networks(1, |cell| async move {
         prepare(&cell).await;

@@ -82,7 +82,10 @@ pub async fn run(Arguments { kind, name, connection }: Arguments) -> Result<()> 
     if kind == Kind::Hosts {
         text += &section("Container VMs", container_vms(&client, &name).await?);
     }
-    output::text(&(text + &section("Events", recent.iter().map(events::line).collect())))
+    if !without_events.contains(&kind) {
+        text += &section("Events", recent.iter().map(events::line).collect());
+    }
+    output::text(&text)
 }
 
 async fn container_vms(client: &Client, host: &str) -> Result<Vec<String>> {

@@ -130,7 +130,7 @@ impl<'a> Round<'a> {
         let name = self.fleet.host(host).map_or("", |host| host.facts.name.as_str());
         let reason = MigrationReason::new(Cause::Drain, format!("{name} is being drained"));
         let attempt = self.search(id, reason, |_, other| other.id != host, |_, _| true);
-        let is_final = matches!(&attempt, MoveAttempt::Stuck(Rejection::Immovable { why, .. }) if !why.is_transient());
+        let is_final = matches!(&attempt, MoveAttempt::Stuck(Rejection::Immovable { why, .. }) if !why.is_transient() && !outlasts_stop(why));
         if !is_final || !self.projected.container(id).is_some_and(|vm| self.projected.may_evict(vm))
         {
             return attempt;
@@ -460,6 +460,12 @@ impl<'a> Round<'a> {
         }
         Ok(())
     }
+}
+
+/// Whether the blocker would keep the stopped task in its drained cluster too.
+fn outlasts_stop(why: &MigrationBlocker) -> bool {
+    use MigrationBlocker::{ClusterNotAllowed, PinnedToCluster};
+    matches!(why, PinnedToCluster | ClusterNotAllowed { .. })
 }
 
 /// Whether more than one host reaches each of the container VM's disks.

@@ -1,6 +1,7 @@
 //! Checks the laws of docs/services.md over random commands and faults.
 
 use super::*;
+use berth_model::availability::Proof;
 use berth_model::service::{FailureAction, TaskRestart};
 use berth_model::{PublishedPort, Quota};
 use proptest::prelude::*;
@@ -18,6 +19,10 @@ enum Action {
     RollBack,
     Kill(usize),
     Maintenance(u8, bool),
+    Drain(u8),
+    Silence(u8),
+    DeclareDead(u8),
+    Reconnect(u8),
     Quota(Option<u32>),
     PassDeadline,
 }
@@ -38,6 +43,10 @@ fn action() -> impl Strategy<Value = Action> {
         1 => Just(Action::RollBack),
         3 => (0..6_usize).prop_map(Action::Kill),
         2 => (1..3_u8, any::<bool>()).prop_map(|(host, is_on)| Action::Maintenance(host, is_on)),
+        2 => (1..3_u8).prop_map(Action::Drain),
+        2 => (1..3_u8).prop_map(Action::Silence),
+        2 => (1..3_u8).prop_map(Action::DeclareDead),
+        2 => (1..3_u8).prop_map(Action::Reconnect),
         1 => prop::option::of(2..6_u32).prop_map(Action::Quota),
         1 => Just(Action::PassDeadline),
     ]
@@ -71,11 +80,25 @@ fn act(driver: &mut Driver, action: &Action) {
         Action::RollBack => service_command(ServiceCommand::RollBack { id: WEB, version: None }),
         Action::Kill(position) => {
             let task = driver.active().get(position).copied();
-            let Some(id) = task.filter(|id| driver.vm(*id).is_serving()) else { return };
+            let Some(id) = task.filter(|id| driver.cell.fleet.is_ready(driver.vm(*id))) else {
+                return;
+            };
             return driver.exit(id, 1);
         }
         Action::Maintenance(host, maintenance) => {
             CommandBody::SetMaintenance { host: host_id(host), maintenance }
+        }
+        Action::Drain(host) => CommandBody::DrainHost { host: host_id(host) },
+        Action::Silence(host) if !is_connected(driver, host) => return,
+        Action::Silence(host) => CommandBody::HostSilent { host: host_id(host) },
+        Action::DeclareDead(host) if !is_connected(driver, host) => return,
+        Action::DeclareDead(host) => {
+            CommandBody::DeclareDead { incident: driver.cell.silence(host), proof: Proof::Operator }
+        }
+        Action::Reconnect(host) if is_connected(driver, host) => return,
+        Action::Reconnect(host) => {
+            driver.cell.host(host, Cell::mobile_facts(host));
+            return;
         }
         Action::Quota(containers) => {
             let quota = Quota { containers, ..Quota::default() };
@@ -84,6 +107,10 @@ fn act(driver: &mut Driver, action: &Action) {
         Action::PassDeadline => return driver.cell.time += ServiceSpec::DEADLINE_MS,
     };
     driver.apply(body).unwrap();
+}
+
+fn is_connected(driver: &Driver, host: u8) -> bool {
+    driver.cell.fleet.host(host_id(host)).unwrap().is_connected()
 }
 
 fn check_state(fleet: &Fleet) {
@@ -112,11 +139,18 @@ fn floor(driver: &Driver) -> u32 {
     let may_stop = service.state().is_some_and(RolloutState::is_running)
         && policy.order == UpdateOrder::StopFirst
         && spec.template.id % 6 != UNPLACEABLE;
-    ready.min(spec.replicas).saturating_sub(if may_stop { policy.parallelism } else { 0 })
+    let floor =
+        ready.min(spec.replicas).saturating_sub(if may_stop { policy.parallelism } else { 0 });
+    // A drain may stop the tasks that the service can spare.
+    if driver.cell.fleet.drains().next().is_some() {
+        floor.min(spec.minimum().max(1))
+    } else {
+        floor
+    }
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 48, rng_seed: prop::test_runner::RngSeed::Fixed(1), ..Default::default() })]
+    #![proptest_config(ProptestConfig { cases: 96, rng_seed: prop::test_runner::RngSeed::Fixed(1), ..Default::default() })]
 
     #[test]
     fn random_commands_keep_the_laws_of_services(
@@ -150,9 +184,13 @@ fn check_sequence(actions: &[(Action, u64)]) {
         "{:?}",
         driver.status()
     );
-    for repair in
-        [Action::Quota(None), Action::Maintenance(1, false), Action::Maintenance(2, false)]
-    {
+    for repair in [
+        Action::Reconnect(1),
+        Action::Reconnect(2),
+        Action::Quota(None),
+        Action::Maintenance(1, false),
+        Action::Maintenance(2, false),
+    ] {
         act(&mut driver, &repair);
     }
     driver.update(version(12, 3));

@@ -97,3 +97,29 @@ fn drain_of_a_full_cell_stops_tasks_only_if_their_service_can_spare_all_on_the_h
         driver.assert_converged();
     }
 }
+
+#[test]
+fn cluster_drain_into_a_full_cluster_stops_tasks_only_if_their_service_can_spare_them() {
+    for (min_ready, per_host) in [(None, [2, 2]), (Some(2), [0, 2])] {
+        let mut cell = Cell::mobile(1);
+        cell.host(
+            2,
+            berth_model::HostFacts { cluster: "side".to_owned(), ..Cell::mobile_facts(2) },
+        );
+        let mut template = template(1, "cpus=2");
+        template.placement.spread = vec![Scope::Cluster];
+        let mut driver =
+            Driver::on(cell).deploy(ServiceSpec { min_ready, ..service_spec(4, template) });
+        let drain = CommandBody::DrainCluster { cluster: CLUSTER, to: None, move_pinned: false };
+        driver.apply(drain).unwrap();
+        driver.settle();
+        assert_eq!(driver.per_host(), per_host);
+        driver.cell.host(
+            3,
+            berth_model::HostFacts { cluster: "side".to_owned(), ..Cell::mobile_facts(3) },
+        );
+        driver.settle();
+        driver.assert_converged();
+        assert_eq!(driver.per_host(), [0, 2, 2]);
+    }
+}

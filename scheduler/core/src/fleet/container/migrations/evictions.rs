@@ -22,7 +22,6 @@ impl Fleet {
         self.is_evictable(vm, service.id)
             && self.check_minimum(vm).is_ok()
             && vm.spec.exported_volumes().next().is_none()
-            && self.cluster(own.cluster).is_some_and(|it| it.drain.is_none())
             && staying.nth(service.spec.minimum().saturating_sub(1) as usize).is_some()
     }
 
