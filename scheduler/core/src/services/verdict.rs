@@ -41,7 +41,7 @@ impl<'a> Planner<'a> {
     pub(super) fn conclude(&mut self, tasks: &[TaskVm<'a>]) {
         let spec = &self.service.spec;
         let progress = tasks.iter().filter_map(|it| self.progress_of(it)).max();
-        let since = progress.unwrap_or(0).max(self.service.updated_at.0);
+        let since = progress.unwrap_or(0).max(self.service.updated_at.0).max(self.restored_at());
         let after = |ms: u64| Timestamp(since.saturating_add(ms));
         if self.unfinished == 0 && (self.has_proof || spec.replicas == 0) {
             if self.stuck.is_empty() || self.has_passed(after(STUCK_MS)) {
@@ -72,11 +72,29 @@ impl<'a> Planner<'a> {
 
     fn failure_step(&self, reason: String) -> ServiceStep {
         match (self.policy.on_failure, self.service.state()) {
+            // The update may have completed after the backup, so a rollback could be a downgrade.
+            (FailureAction::RollBack, Some(RolloutState::Updating))
+                if self.service.updated_at.0 < self.restored_at() =>
+            {
+                ServiceStep::Pause {
+                    reason: format!(
+                        "the cell was restored, so nothing rolls back, although {reason}"
+                    ),
+                }
+            }
             (FailureAction::RollBack, Some(RolloutState::Updating)) => {
                 ServiceStep::RollBack { reason }
             }
             _ => ServiceStep::Pause { reason },
         }
+    }
+
+    /// Returns the time of the cell's last restore, or 0.
+    fn restored_at(&self) -> u64 {
+        let at =
+            self.fleet.recovered_from().map_or(0, |_| self.fleet.incarnation().first_epoch().0);
+        // The cell's time may have been set back since.
+        if at <= self.now.0 { at } else { 0 }
     }
 
     /// Returns the time until which a slot's first new task counts as progress. The waits that the spec
@@ -112,6 +130,8 @@ impl<'a> Planner<'a> {
                 is_first
                     && matches!(vm.state, VmState::Pending { .. } | VmState::Waiting { .. })
                     && refusal(vm).is_none()
+ // A blocked failover records no refusal.
+ && !self.fleet.is_recovering(vm.id)
             }
         }
     }

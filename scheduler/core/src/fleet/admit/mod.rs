@@ -243,15 +243,17 @@ impl Fleet {
     }
 
     /// Returns whether the cluster keeps `host` free as a dedicated failover host. All failover
-    /// hosts accept placements once an ordinary host of the cluster is unresponsive. Until then, they are the last
-    /// resort of admitted work.
+    /// hosts accept placements once an ordinary host of the cluster is unresponsive outside its
+    /// maintenance. Until then, they are the last resort of admitted work.
     pub fn is_reserved_for_failover(&self, host: &Host) -> bool {
         let Some(cluster) = self.cluster(host.cluster) else { return false };
         let Admission::FailoverHosts { hosts } = &cluster.policy.admission else { return false };
         hosts.contains(&host.id)
-            && !self
-                .hosts_of(host.cluster)
-                .any(|other| !hosts.contains(&other.id) && is_silent(other))
+            && !self.hosts_of(host.cluster).any(|other| {
+                !hosts.contains(&other.id)
+                    && is_silent(other)
+                    && !(other.maintenance && self.has_safeguards())
+            })
     }
 
     /// Returns the allocatable size of a datastore. This is zero in maintenance, and when the

@@ -69,6 +69,8 @@ impl Fleet {
         self.feature_level = to;
         if from < FeatureLevel::SAFEGUARDS && self.has_safeguards() {
             self.keep_all_leftovers(at);
+            self.hosts.clone().keys().for_each(|id| self.update_host_position(*id));
+            self.topology_changed();
             self.containers.clone().keys().for_each(|id| self.label_pod_volume(at, *id));
         }
         self.open_missing_incidents(at);

@@ -61,7 +61,7 @@ impl Fleet {
         self.feature_level >= FeatureLevel::SAFEGUARDS
     }
 
-    fn recovered_from(&self) -> Option<Timestamp> {
+    pub(crate) fn recovered_from(&self) -> Option<Timestamp> {
         self.extension(&Record::Cell).recovered_from()
     }
 

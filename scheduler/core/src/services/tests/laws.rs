@@ -150,7 +150,7 @@ fn floor(driver: &Driver) -> u32 {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 96, rng_seed: prop::test_runner::RngSeed::Fixed(1), ..Default::default() })]
+    #![proptest_config(ProptestConfig { cases: 96, max_shrink_time: 20_000, rng_seed: prop::test_runner::RngSeed::Fixed(1), ..Default::default() })]
 
     #[test]
     fn random_commands_keep_the_laws_of_services(
@@ -174,8 +174,8 @@ fn check_sequence(actions: &[(Action, u64)]) {
             );
         });
     }
-    // An update and its rollback may each use the whole deadline.
-    for _ in 0..3 {
+    // An update and its rollback may each wait for an unresponsive host, and then use the whole deadline.
+    for _ in 0..5 {
         driver.run_with(100_000, check_state);
         driver.cell.time += ServiceSpec::DEADLINE_MS;
     }

@@ -10,9 +10,9 @@ impl<'a> Oracle<'a> {
     /// Returns whether the host is connected, not in maintenance, and not reserved for a failover.
     pub(super) fn is_open(&self, host: &Host) -> bool {
         let is_reserved = match self.mode(host.cluster) {
-            Some(Admission::FailoverHosts { hosts }) if hosts.contains(&host.id) => {
-                self.hosts_in(host.cluster).all(|it| hosts.contains(&it.id) || is_connected(it))
-            }
+            Some(Admission::FailoverHosts { hosts }) if hosts.contains(&host.id) => self
+                .hosts_in(host.cluster)
+                .all(|it| hosts.contains(&it.id) || is_connected(it) || it.maintenance),
             _ => false,
         };
         is_available(host) && !is_reserved
