@@ -2,9 +2,9 @@
 
 use crate::options::{ListQuery, WriteOptions, segment};
 use crate::view::{
-    BackupView, DrainRequest, DrainView, ListView, NewVolumeRequest, VolumeAdoption, VolumeChange,
-    VolumeJobRequest, VolumeScheduleRequest, VolumeScheduleView, VolumeStoreRequest,
-    VolumeStoreView, VolumeView,
+    BackupDetailsView, BackupView, CoverageView, DataJobRequest, DataJobsView, DrainRequest,
+    DrainView, ListView, NewVolumeRequest, VolumeAdoption, VolumeChange, VolumeJobRequest,
+    VolumeScheduleRequest, VolumeScheduleView, VolumeStoreRequest, VolumeStoreView, VolumeView,
 };
 use crate::{Client, ClientError};
 use reqwest::Method;
@@ -98,6 +98,34 @@ impl Client {
     ) -> Result<ListView<BackupView>, ClientError> {
         let path = format!("/v1/endpoints/{}/backups", segment(endpoint));
         self.get(&path, &[("store", store.to_owned())]).await
+    }
+
+    /// Lists the disks that hold an endpoint's data, without paging.
+    pub async fn coverage(&self, endpoint: &str) -> Result<ListView<CoverageView>, ClientError> {
+        self.get(&format!("/v1/endpoints/{}/data", segment(endpoint)), &[]).await
+    }
+
+    /// Lists the backups that an endpoint can restore, or the backups of the endpoint `source` in any cell.
+    pub async fn backup_details(
+        &self,
+        endpoint: &str,
+        store: &str,
+        source: Option<&str>,
+    ) -> Result<ListView<BackupDetailsView>, ClientError> {
+        let mut query = vec![("store", store.to_owned())];
+        query.extend(source.map(|it| ("source", it.to_owned())));
+        self.get(&format!("/v1/endpoints/{}/data/backups", segment(endpoint)), &query).await
+    }
+
+    /// Starts a job on each disk of a volume, directory, project or endpoint. Check each job's `error`.
+    pub async fn start_data_jobs(
+        &self,
+        endpoint: &str,
+        request: &DataJobRequest,
+        options: &WriteOptions,
+    ) -> Result<DataJobsView, ClientError> {
+        let path = format!("/v1/endpoints/{}/data/jobs", segment(endpoint));
+        self.write(Method::POST, &path, options, Some(request)).await
     }
 
     /// Puts a datastore into maintenance mode and moves its volumes to other datastores.

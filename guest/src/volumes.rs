@@ -106,6 +106,10 @@ impl Volumes {
             match &volume.place {
                 VolumePlace::Disk { .. } => {
                     self.disks.push(Disk::mount(volume, writes, uevents)?);
+                    if let Some(directory) = volume.file_disk_directory().filter(|_| writes) {
+                        let former = &volume.former_directories();
+                        crate::operation::rebase_files(&home(volume.id), directory, former)?;
+                    }
                 }
                 VolumePlace::Nfs { .. } => modules::load(modules::NFS)?,
             }

@@ -18,6 +18,7 @@ use crate::rolling::RollingMaintenance;
 use crate::self_check::{ClockJump, SchedulerReport};
 use crate::service::{Frontend, Task};
 use crate::units::{Bytes, MilliCpus, Timestamp};
+use crate::volume_data::{Contents, RestoreSource};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -144,6 +145,9 @@ settings! {
     LastAddress(Ipv4Addr): SAFEGUARDS for [Record::Network(_)];
     /// The endpoint's containers may use the Docker socket.
     DockerSocket: SAFEGUARDS for [Record::Endpoint(_)];
+    Contents(Arc<Contents>): SAFEGUARDS for [Record::Volume(_)];
+    /// The source of the restore that started at this time, and has not succeeded.
+    Restoring(Arc<(Timestamp, RestoreSource)>): SAFEGUARDS for [Record::Volume(_)];
 }
 
 impl Setting {
@@ -308,6 +312,14 @@ impl Extension {
 
     pub fn known_backups(&self) -> Option<&KnownBackups> {
         value!(self, KnownBackups).map(AsRef::as_ref)
+    }
+
+    pub fn contents(&self) -> Option<&Contents> {
+        value!(self, Contents).map(AsRef::as_ref)
+    }
+
+    pub fn restoring(&self) -> Option<&(Timestamp, RestoreSource)> {
+        value!(self, Restoring).map(AsRef::as_ref)
     }
 
     pub fn certificates(&self) -> Option<&Certificates> {

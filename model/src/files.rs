@@ -147,6 +147,8 @@ pub enum StoreRequest {
     /// Reads a tar archive, and extracts it into `subpath` of the volume. This request works on any
     /// shared volume.
     Unpack { subpath: String, is_files_volume: bool, keep_kinds: bool },
+    /// Renames a path, if it exists. Fails if the store has files at `to`.
+    Move { from: String, to: String },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -56,6 +56,7 @@ pub mod units;
 pub mod view;
 pub mod volume;
 pub mod volume_creation;
+pub mod volume_data;
 
 pub use assignment::{Assignment, AssignmentUpdate, RunOrder, VmOrder, Want};
 pub use auth::token::{Access, Credential, Grant, Token};

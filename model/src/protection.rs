@@ -26,6 +26,7 @@ pub enum ProtectionCommand {
         replica: u64,
         report: SchedulerReport,
     },
+    Data(crate::volume_data::DataCommand),
 }
 
 /// The start times of a volume's backups, by backup store and name.

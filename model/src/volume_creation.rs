@@ -52,6 +52,14 @@ impl Volume {
         VolumeCreation { driver, labels, options }
     }
 
+    /// Changes an option that only berth sets. Docker clients see the new value.
+    pub fn set_own_option(&mut self, name: &str, value: &str) {
+        self.options.insert(name.to_owned(), value.to_owned());
+        if let Some(stored) = self.options.get_mut(&format!("{OPTION}{name}")) {
+            value.clone_into(stored);
+        }
+    }
+
     /// Must be called before the labels or options change.
     pub fn remember_creation(&mut self) {
         self.creation().store_in(&mut self.options);

@@ -11,8 +11,7 @@
 
 use berth_model::secret::{Plaintext, Sealed};
 use berth_model::{EndpointId, SecretId};
-use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
-use sha2::{Digest as _, Sha256};
+use berth_wire::keys::{self, Key};
 use std::fs;
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -27,8 +26,6 @@ pub struct KeyFile(Option<PathBuf>);
 
 /// At least one key.
 pub struct KeyRing(Vec<Key>);
-
-struct Key([u8; 32]);
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
@@ -109,14 +106,7 @@ fn read_text(path: &Path) -> io::Result<String> {
 
 impl KeyRing {
     fn parse(text: &str) -> Result<Self, KeyError> {
-        let mut keys = Vec::new();
-        for (index, line) in text.lines().map(str::trim).enumerate() {
-            if !line.is_empty() && !line.starts_with('#') {
-                let mut key = [0_u8; 32];
-                hex::decode_to_slice(line, &mut key).map_err(|_| KeyError::Malformed(index + 1))?;
-                keys.push(Key(key));
-            }
-        }
+        let keys = keys::parse(text).map_err(KeyError::Malformed)?;
         if keys.is_empty() { Err(KeyError::NoKey) } else { Ok(Self(keys)) }
     }
 
@@ -139,10 +129,8 @@ impl KeyRing {
     }
 
     pub fn seal(&self, id: SecretId, endpoint: EndpointId, data: &[u8]) -> Sealed {
-        let (nonce, mut ciphertext): ([u8; 12], Vec<u8>) = (rand::random(), data.to_vec());
-        let (unique, bound) = (Nonce::assume_unique_for_key(nonce), associated_data(id, endpoint));
-        let sealed = self.0[0].cipher().seal_in_place_append_tag(unique, bound, &mut ciphertext);
-        sealed.expect("a secret is far below the cipher's size limit");
+        let nonce = rand::random();
+        let ciphertext = self.0[0].seal(nonce, &associated_data(id, endpoint), data.to_vec());
         Sealed { key: self.current(), nonce, ciphertext }
     }
 
@@ -153,27 +141,15 @@ impl KeyRing {
         sealed: &Sealed,
     ) -> Result<Plaintext, KeyError> {
         let key = self.0.iter().find(|key| key.fingerprint() == sealed.key);
-        let cipher = key.ok_or(KeyError::OtherKey(sealed.key))?.cipher();
-        let (nonce, mut buffer) =
-            (Nonce::assume_unique_for_key(sealed.nonce), sealed.ciphertext.clone());
-        let data = cipher.open_in_place(nonce, associated_data(id, endpoint), &mut buffer);
-        Ok(Plaintext::new(data.map_err(|_| KeyError::Damaged)?))
+        let key = key.ok_or(KeyError::OtherKey(sealed.key))?;
+        let data =
+            key.open(sealed.nonce, &associated_data(id, endpoint), sealed.ciphertext.clone());
+        Ok(Plaintext::new(&data.ok_or(KeyError::Damaged)?))
     }
 }
 
-impl Key {
-    fn fingerprint(&self) -> [u8; 8] {
-        let digest = Sha256::new().chain_update("berth secret key").chain_update(self.0).finalize();
-        std::array::from_fn(|index| digest[index])
-    }
-
-    fn cipher(&self) -> LessSafeKey {
-        LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, &self.0).expect("a key has 32 bytes"))
-    }
-}
-
-fn associated_data(id: SecretId, endpoint: EndpointId) -> Aad<Vec<u8>> {
-    Aad::from([&id.as_bytes()[..], &endpoint.as_bytes()[..]].concat())
+fn associated_data(id: SecretId, endpoint: EndpointId) -> Vec<u8> {
+    [&id.as_bytes()[..], &endpoint.as_bytes()[..]].concat()
 }
 
 #[cfg(test)]

@@ -29,6 +29,8 @@ pub mod identity;
 #[cfg(feature = "tls")]
 pub mod keepalive;
 #[cfg(feature = "tls")]
+pub mod keys;
+#[cfg(feature = "tls")]
 pub mod link;
 #[cfg(feature = "tls")]
 pub mod pacer;

@@ -182,6 +182,8 @@ async fn dispatch(endpoint: Endpoint, call: Call) -> Result<Answer, DockerError>
         Endpoint::FileList => files::list(call).await,
         Endpoint::FilePull => files::pull(call).await,
         Endpoint::FilePush => files::push(call).await,
+        Endpoint::FileMove => files::rename(call).await,
+        Endpoint::FileUses => files::uses(call).await,
         Endpoint::FileDelete => files::remove(call).await,
         Endpoint::PodEngine => crate::pods::engine(call).await,
         Endpoint::NetworkList => networks::show::list(&call).await,

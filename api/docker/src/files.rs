@@ -40,6 +40,19 @@ pub(super) async fn remove(call: Call) -> Result<Answer, DockerError> {
     Ok(answer::empty(StatusCode::NO_CONTENT))
 }
 
+pub(super) async fn rename(call: Call) -> Result<Answer, DockerError> {
+    let paths = paths(&call)?;
+    let [from, to] = &paths[..] else {
+        return Err(DockerError::bad("a move needs the old and the new path"));
+    };
+    files::rename(&call, from, to).await?;
+    Ok(answer::empty(StatusCode::NO_CONTENT))
+}
+
+pub(super) async fn uses(call: Call) -> Result<Answer, DockerError> {
+    Ok(answer::json(StatusCode::OK, &json!(files::contents(&call.view().await?))))
+}
+
 fn paths(call: &Call) -> Result<Vec<String>, DockerError> {
     let paths = call.query.all("path");
     match paths.iter().find(|path| !is_valid_path(path)) {

@@ -95,6 +95,8 @@ pub enum Endpoint {
     FilePull,
     FilePush,
     FileDelete,
+    FileMove,
+    FileUses,
     PodEngine,
     NodeList,
     NodeInspect,
@@ -233,6 +235,8 @@ impl Endpoint {
             | Endpoint::FilePull
             | Endpoint::FilePush
             | Endpoint::FileDelete
+            | Endpoint::FileMove
+            | Endpoint::FileUses
             | Endpoint::PodEngine
             | Endpoint::SwarmInit
             | Endpoint::SwarmLeave
@@ -380,6 +384,8 @@ pub const ROUTES: &[(&str, &str, Served)] = &[
     ("GET", "/berth/files", By(Endpoint::FileList)),
     ("POST", "/berth/files", By(Endpoint::FilePush)),
     ("DELETE", "/berth/files", By(Endpoint::FileDelete)),
+    ("POST", "/berth/files/move", By(Endpoint::FileMove)),
+    ("GET", "/berth/files/uses", By(Endpoint::FileUses)),
     ("GET", "/berth/files/archive", By(Endpoint::FilePull)),
     ("POST", "/berth/pods/{id}/engine", By(Endpoint::PodEngine)),
 ];

@@ -32,6 +32,8 @@ pub fn check_routes(document: &Value) {
         "POST /berth/files",
         "DELETE /berth/files",
         "GET /berth/files/archive",
+        "POST /berth/files/move",
+        "GET /berth/files/uses",
         "POST /berth/pods/{id}/engine",
     ];
     in_document.extend(own.map(str::to_owned));

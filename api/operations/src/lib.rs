@@ -9,6 +9,7 @@
 //! |---|---|
 //! | [`containers`], [`images`], [`volumes`], [`volume_removal`], [`networks`], [`services`], [`secrets`], [`prune`], [`builder`] | the operations |
 //! | [`cluster`], [`cluster_reason`] | the cluster that a request selects, and why |
+//! | [`inventory`], [`restore`] | the disks behind the names of data, and their restore from backups |
 //! | [`audit`] | the audit log |
 //! | [`controllers`] | the leader's background loops |
 //! | [`image_prefetch`] | copies images to the datastores that need them |
@@ -35,6 +36,7 @@ mod socket_relay;
 
 pub mod image_prefetch;
 pub mod images;
+pub mod inventory;
 pub mod lease;
 pub mod listener;
 pub mod networks;
@@ -42,6 +44,7 @@ pub mod outcome;
 pub mod pods;
 pub mod prune;
 pub mod relocation;
+pub mod restore;
 pub mod secrets;
 pub mod services;
 mod shared;

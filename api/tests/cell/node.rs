@@ -499,9 +499,9 @@ async fn serve(
         }
         StreamRequest::Backups { .. } => answer(sender, volumes::backups()).await,
         StreamRequest::NfsServer(server) => answer(sender, volumes::nfs_server(server)).await,
-        StreamRequest::BaseDiskReaders { .. } | StreamRequest::Disks { .. } => {
-            answer(sender, volumes::no_containers()).await
-        }
+        StreamRequest::BaseDiskReaders { .. }
+        | StreamRequest::Disks { .. }
+        | StreamRequest::BackupCatalog { .. } => answer(sender, volumes::no_containers()).await,
         StreamRequest::SendDisk(_) | StreamRequest::ReceiveDisk(_) => {
             answer(sender, vec![FromNode::Failed("this node stores no disks".to_owned())]).await;
         }

@@ -40,7 +40,11 @@ impl Jobs {
         request: &VolumeStreamRequest,
         sender: &mut LinkSender,
     ) -> bool {
-        let VolumeStreamRequest::Work { volume, .. } = request else { return false };
+        let (VolumeStreamRequest::Work { volume, .. }
+        | VolumeStreamRequest::DetailedWork { volume, .. }) = request
+        else {
+            return false;
+        };
         self.received.send_modify(|all| all.push(Volume::clone(volume)));
         let fault = self.faults.lock().unwrap().pop_front();
         match fault {
@@ -74,6 +78,7 @@ pub fn reply_to(
         VolumeStreamRequest::KeepCopy { .. } => Vec::new(),
         VolumeStreamRequest::Find => vec![encode_output(&Vec::<Volume>::new())],
         VolumeStreamRequest::Work { volume, .. }
+        | VolumeStreamRequest::DetailedWork { volume, .. }
         | VolumeStreamRequest::LimitedWork { volume, .. } => {
             vec![encode_output(&finish_job(&volume))]
         }

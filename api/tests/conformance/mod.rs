@@ -10,8 +10,14 @@ use berth_api::docker::routes::{ROUTES, Served};
 use calls::{CALLS, INVALID_CALLS, check};
 
 /// Operations that take no input that could be invalid.
-const WITHOUT_INPUT: [&str; 5] =
-    ["POST /build/cancel", "GET /_ping", "HEAD /_ping", "GET /info", "GET /version"];
+const WITHOUT_INPUT: [&str; 6] = [
+    "GET /berth/files/uses",
+    "POST /build/cancel",
+    "GET /_ping",
+    "HEAD /_ping",
+    "GET /info",
+    "GET /version",
+];
 /// Operations that hijack their connection. Separate tests cover them.
 const HIJACKING: [&str; 5] = [
     "POST /berth/pods/{id}/engine",
@@ -20,10 +26,15 @@ const HIJACKING: [&str; 5] = [
     "POST /grpc",
     "POST /session",
 ];
-/// Operations that succeed only with real VMs. `tests/tests/projects.rs` and `builds.rs` cover
-/// them.
-const NEED_GUESTS: [&str; 4] =
-    ["POST /build", "POST /berth/files", "DELETE /berth/files", "GET /berth/files/archive"];
+/// Operations that succeed only with real VMs. `tests/tests/projects.rs`, `builds.rs` and
+/// `project_backups.rs` cover them.
+const NEED_GUESTS: [&str; 5] = [
+    "POST /berth/files/move",
+    "POST /build",
+    "POST /berth/files",
+    "DELETE /berth/files",
+    "GET /berth/files/archive",
+];
 
 #[test]
 fn every_response_decodes_as_bollard_type() {

@@ -133,6 +133,7 @@ const DOCKER_INPUTS: &[(&str, &str, &str)] = &[
     ("GET /images/get", "?names=$image", ""),
     ("POST /images/load", "", "loaded:1"),
     ("POST /berth/files", "", "{}"),
+    ("POST /berth/files/move", "?path=/a&path=/b", ""),
     ("POST /auth", "", r#"{"serveraddress": "registry.test", "password": "right"}"#),
     ("POST /commit", "?container=$container&repo=committed", ""),
     ("GET /events", "?since=0&until=$now", ""),

@@ -14,7 +14,7 @@ use berth_fuzz::Fuzz;
 use berth_model::auth::token::JoinToken;
 use berth_model::view::{
     self, AvailabilityPatch, CapacityRequest, CertificateRequest, ClusterDrainRequest,
-    ClusterRequest, DatastoreChange, DockerSettings, DrainRequest, EndpointPatch,
+    ClusterRequest, DataJobRequest, DatastoreChange, DockerSettings, DrainRequest, EndpointPatch,
     EndpointPolicyPatch, EndpointRequest, ExtendRequest, FailoverRequest, JoinRequest,
     MigrationOptions, PlacementRequest, ReplicaRequest, RevocationRequest, RuleRequest,
     ShutdownRequest, StopRequest, TokenRequest, VolumeAdoption, VolumeChange, VolumeJobRequest,
@@ -32,7 +32,7 @@ fn read<T: DeserializeOwned>(body: &[u8]) -> Result<(), String> {
 }
 
 /// The body deserializer of each operation, by operation id.
-const READERS: [(&str, Reader); 66] = [
+const READERS: [(&str, Reader); 67] = [
     ("checkJoin", read::<view::JoinCheckRequest>),
     ("setSigning", read::<view::SigningRequest>),
     ("askCapacity", read::<CapacityRequest>),
@@ -77,6 +77,7 @@ const READERS: [(&str, Reader); 66] = [
     ("patchVolume", read::<VolumeChange>),
     ("adoptVolumes", read::<VolumeAdoption>),
     ("putVolumeStore", read::<super::volume_stores::PutBody>),
+    ("startDataJobs", read::<DataJobRequest>),
     ("startVolumeJob", read::<VolumeJobRequest>),
     ("putVolumeSchedule", read::<super::volume_schedules::PutBody>),
     ("drainDatastore", read::<DrainRequest>),

@@ -67,6 +67,7 @@ const OPERATIONS: &[&[Operation]] = &[
     volumes::OPERATIONS,
     volumes::lifecycle::OPERATIONS,
     volumes::jobs::OPERATIONS,
+    volumes::data::OPERATIONS,
     volumes::drain::OPERATIONS,
     volume_stores::OPERATIONS,
     volume_schedules::OPERATIONS,

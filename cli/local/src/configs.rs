@@ -236,7 +236,12 @@ fn backup_store(state: &Path) -> Result<BackupStoreOptions> {
     let directory = state.join(BACKUPS);
     let url = reqwest::Url::from_file_path(&directory);
     let url = url.map_err(|()| anyhow!("{} is not an absolute path", directory.display()))?;
-    Ok(BackupStoreOptions { name: BACKUPS.to_owned(), url: url.into(), options: BTreeMap::new() })
+    Ok(BackupStoreOptions {
+        name: BACKUPS.to_owned(),
+        url: url.into(),
+        options: BTreeMap::new(),
+        key_file: None,
+    })
 }
 
 fn switch(

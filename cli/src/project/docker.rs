@@ -26,6 +26,7 @@ use tokio::runtime::Runtime;
 use tokio::sync::mpsc;
 
 pub const NOT_INSTALLED: &str = "cannot run docker; install the Docker client";
+pub const UNKNOWN_ROUTE: &str = "the Docker endpoint does not support pushed files";
 /// How long a request waits for a pod's engine, which may be starting on a busy host.
 const POD_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -206,7 +207,7 @@ async fn send(
     let document: Value = serde_json::from_slice(&body).unwrap_or_default();
     match document["message"].as_str() {
         Some("page not found") if status == StatusCode::NOT_FOUND => bail!(
-            "the Docker endpoint does not support pushed files; select a berth endpoint of this \
+            "{UNKNOWN_ROUTE}; select a berth endpoint of this \
              release with `docker context use`"
         ),
         Some(message) => bail!("{message}"),

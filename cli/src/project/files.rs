@@ -5,6 +5,7 @@ use crate::verbs::output::{self, Format};
 use anyhow::{Context, Result, bail};
 use berth_cli_base::{progress, units};
 use berth_model::files::{FileKind, INTERRUPTED, StoredFile};
+use berth_model::volume_data::Contents;
 use hyper::Method;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -59,6 +60,14 @@ pub enum Verb {
         #[arg(long)]
         force: bool,
     },
+    /// Give a file or directory on the endpoint another path. No container may mount it.
+    #[command(after_help = "Examples:\n  berth files mv ../old-name .")]
+    Mv {
+        /// Current path, which need not exist locally.
+        from: PathBuf,
+        /// New path.
+        to: PathBuf,
+    },
     /// Remove files and directories from the endpoint. No container may mount them.
     #[command(after_help = "Examples:\n  berth files rm nginx.conf html")]
     Rm {
@@ -90,6 +99,12 @@ pub fn run(verb: Verb) -> Result<()> {
             }
             Ok(())
         }
+        Verb::Mv { from, to } => {
+            let [from, to] = [local::absolute(&from)?, local::absolute(&to)?];
+            docker::request(Method::POST, (&format!("{ROUTE}/move"), &query([&from, &to])), None)?;
+            progress::line(&format!("moved {from} to {to}"));
+            Ok(())
+        }
         Verb::Rm { paths, force } => {
             let paths = local::outermost(&absolute(&paths)?);
             remove(&paths, force)?;
@@ -103,6 +118,16 @@ pub fn remove(paths: &BTreeSet<String>, force: bool) -> Result<()> {
     let mut query = query(paths);
     query.extend(force.then_some(("force", "1")));
     docker::request(Method::DELETE, (ROUTE, &query), None).map(drop)
+}
+
+/// Returns the projects' writable mounts and the restored paths. An earlier release knows none.
+pub fn contents() -> Result<Contents> {
+    match docker::get(None, &format!("{ROUTE}/uses"), &[]) {
+        Err(error) if error.to_string().starts_with(docker::UNKNOWN_ROUTE) => {
+            Ok(Contents::default())
+        }
+        found => Ok(serde_json::from_value(found?)?),
+    }
 }
 
 pub fn not_overwritten(paths: &[String]) -> String {

@@ -4,7 +4,7 @@
 pub mod compose;
 mod docker;
 pub mod files;
-mod local;
+pub mod local;
 mod plan;
 pub mod pod;
 mod pull;

@@ -5,6 +5,7 @@
 //! never changed. Every remaining difference is reported, except in modification times.
 
 use super::local::LocalFile;
+use berth_model::Timestamp;
 use berth_model::files::{
     FileKind, FileState, FileTime, FileVersion, PushPlan, StoredFile, is_within,
 };
@@ -19,6 +20,9 @@ pub struct Request {
     /// Local paths that containers bind-mount writable. Below these paths, the automatic push of
     /// `berth compose` adds files but never changes or removes any.
     pub protected: BTreeSet<String>,
+    /// The protected paths that were restored, each with the time of the first start since. The push
+    /// adds only newer files to them.
+    pub restored: BTreeMap<String, Option<Timestamp>>,
     /// The ids of the local directories, used to recognize files that this source checkout pushed
     /// or pulled earlier; see [`super::local::origins`].
     pub origins: BTreeSet<String>,
@@ -31,6 +35,8 @@ pub struct Differences {
     /// Locally edited files that are not pushed, because they are below the source of a writable
     /// bind mount.
     pub withheld: Vec<String>,
+    /// Local files that are not added to restored data.
+    pub not_in_restored: Vec<String>,
     /// Files that a container changed or deleted and that are unchanged locally.
     pub changed: Vec<String>,
     /// Paths that exist only on the endpoint. For a directory, only the directory itself is listed
@@ -74,6 +80,11 @@ pub fn plan(
                 }
                 continue;
             }
+        } else if request.restored.iter().any(|(it, start)| {
+            is_within(path, it) && remote.contains_key(it) && !is_newer(&version, *start)
+        }) {
+            differences.not_in_restored.extend(stored.is_none().then(|| path.clone()));
+            continue;
         }
         plan.files.insert(path.clone(), version);
         plan.bytes += file.size;
@@ -100,6 +111,12 @@ pub fn plan(
     }
     plan.times = times(request, &plan, local, remote);
     (plan, differences)
+}
+
+fn is_newer(file: &FileVersion, than: Option<Timestamp>) -> bool {
+    file.modified
+        .zip(than)
+        .is_some_and(|((seconds, _), than)| i128::from(seconds) * 1000 > i128::from(than.0))
 }
 
 /// Returns the modification times to set on paths that `plan` does not write: the times that
@@ -266,5 +283,38 @@ mod tests {
         assert_eq!([sent, removed], ["/logs /p/new", ""]);
         assert_eq!(differences.withheld, ["/p/edited"]);
         assert_eq!(differences.extra, ["/data/seed", "/p/gone", "/p/pulled", "/p/table"]);
+    }
+
+    #[test]
+    fn push_adds_to_restored_data_only_files_from_after_its_first_start() {
+        let local =
+            |name: &str| (name.to_owned(), LocalFile { version: version(name, "a", 1), size: 1 });
+        let (path, kind, state) = ("/data".to_owned(), FileKind::Directory, FileState::Written);
+        let stored = StoredFile {
+            path,
+            kind,
+            state,
+            size: 0,
+            mode: 0,
+            uid: 0,
+            gid: 0,
+            pushed: None,
+            is_pulled: false,
+        };
+        let request = |start| Request {
+            restored: ["/data", "/new"].map(|it| (it.to_owned(), start)).into(),
+            ..Request::default()
+        };
+        let local = ["/data", "/data/wal-2", "/new"].map(local).into();
+        let remote = [(stored.path.clone(), stored)].into();
+        assert!(
+            plan(&request(Some(Timestamp(999))), &local, &remote)
+                .0
+                .files
+                .contains_key("/data/wal-2")
+        );
+        let (plan, differences) = plan(&request(None), &local, &remote);
+        assert_eq!(Vec::from_iter(plan.files.into_keys()), ["/new"]);
+        assert_eq!(differences.not_in_restored, ["/data/wal-2"]);
     }
 }

@@ -50,6 +50,17 @@ pub fn push(roots: &BTreeSet<String>, mode: &Mode) -> Result<Vec<String>> {
         if let Mode::Implicit { writable, .. } = mode {
             let written = mounts.iter().filter(|(_, writes)| *writes).map(|(source, _)| source);
             request.protected = written.chain(writable).flat_map(aliases).collect();
+            if !request.protected.is_empty() {
+                let restored = super::files::contents()?.restored;
+                let pairs = request
+                    .protected
+                    .iter()
+                    .flat_map(|mount| restored.iter().map(move |it| (mount, it)));
+                request.restored = pairs
+                    .filter(|(a, (b, _))| overlap(a, b))
+                    .map(|(a, (b, start))| (a.max(b).clone(), *start))
+                    .collect();
+            }
         }
         let (mut plan, mut differences) = plan::plan(&request, &local, &remote);
         plan.mounted = Some(mounts.iter().flat_map(|(source, _)| aliases(source)).collect());
@@ -120,6 +131,11 @@ fn print_report(report: &PushReport, bytes: u64, differences: &Differences) {
             &differences.withheld,
             "warning: your changes to these were not pushed, because they are in a writable mount; \
              run `berth files push`, or mount them read-only",
+        ),
+        (
+            &differences.not_in_restored,
+            "warning: these local files were not added to the restored data; if they belong there, run \
+             `berth files push`",
         ),
         (
             &differences.extra,

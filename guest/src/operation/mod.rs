@@ -23,7 +23,7 @@ use berth_model::container::guest_operation::{GuestOperation, PathInfo};
 use berth_model::files::FilesOperation;
 use berth_model::guest::StartFailure;
 use berth_wire::codec;
-pub use files::recover as recover_files;
+pub use files::{rebase as rebase_files, recover as recover_files};
 use rustix::fd::{AsRawFd as _, BorrowedFd, OwnedFd};
 use std::fs::File;
 use std::io::{Error, ErrorKind, Write as _};

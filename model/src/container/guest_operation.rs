@@ -58,6 +58,13 @@ pub enum GuestOperation {
 }
 
 impl GuestOperation {
+    pub(crate) const fn moves_files(&self) -> bool {
+        matches!(
+            self,
+            GuestOperation::Files(FilesOperation::Store { request: StoreRequest::Move { .. }, .. })
+        )
+    }
+
     /// Whether the operation is part of a copy into the mounts of a stopped container.
     pub const fn is_cp_while_stopped(&self) -> bool {
         matches!(

@@ -198,6 +198,13 @@ pub enum StreamRequest {
         datastore: DatastoreId,
         ask: DiskRequest,
     },
+    /// Describes the backups of `endpoint`, and of any endpoint whose name or ID is `other`. Answered
+    /// with each [`crate::volume_data::CatalogEntry`], encoded as `Output`.
+    BackupCatalog {
+        store: String,
+        endpoint: EndpointId,
+        other: Option<String>,
+    },
 }
 
 /// A request about all disks on a datastore. Each is answered with an encoded value as `Output`.
@@ -245,6 +252,7 @@ impl StreamRequest {
             StreamRequest::Volumes { .. }
             | StreamRequest::Backups { .. }
             | StreamRequest::Disks { .. }
+            | StreamRequest::BackupCatalog { .. }
             | StreamRequest::NfsServer(_) => "volumes",
         }
     }
@@ -252,7 +260,14 @@ impl StreamRequest {
     /// Returns the first protocol version that supports this request.
     pub const fn since(&self) -> u16 {
         match self {
+            StreamRequest::Errand { errand, .. } | StreamRequest::Visit { errand, .. }
+                if errand.moves_files() =>
+            {
+                9
+            }
             StreamRequest::Disks { .. }
+            | StreamRequest::BackupCatalog { .. }
+            | StreamRequest::Volumes { ask: VolumeStreamRequest::DetailedWork { .. }, .. }
             | StreamRequest::Errand { errand: GuestOperation::Accept { .. }, .. } => 9,
             StreamRequest::Volumes { ask: VolumeStreamRequest::Work { volume, .. }, .. }
                 if brings_back(volume) =>
@@ -335,6 +350,12 @@ pub enum VolumeStreamRequest {
     /// Protects the offline copy of a volume from deletion, because the cell has switched to it and is about to
     /// delete the disk on `source`. Answered with `End`.
     KeepCopy { volume: VolumeId, source: DatastoreId },
+    /// Like `Work`, for a snapshot, backup or restore.
+    DetailedWork {
+        volume: Box<Volume>,
+        holder: Option<(ContainerId, Epoch)>,
+        details: Box<crate::volume_data::JobDetails>,
+    },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

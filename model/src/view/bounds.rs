@@ -23,7 +23,7 @@ pub const LABELS_MAX: u32 = 128;
 /// `VALUES_MAX` limits the number of values in one condition.
 pub const TERMS_MAX: u32 = 16;
 pub const VALUES_MAX: u32 = 64;
-/// Maximum length in characters of a label value in a selector or placement constraint. The rules of a
+/// Maximum length in characters of a label value in a placement constraint. The rules of a
 /// service select its ID, which has this length. The fleet also limits a value to 255 bytes.
 pub const TERM_VALUE_MAX: u32 = 64;
 /// Pattern for an image reference or ID.
@@ -307,6 +307,6 @@ pub fn values(_: &mut SchemaGenerator) -> Schema {
         "type": "array",
         "minItems": 1,
         "maxItems": VALUES_MAX,
-        "items": {"type": "string", "maxLength": TERM_VALUE_MAX},
+        "items": {"type": "string", "maxLength": LABEL_MAX},
     })
 }

@@ -52,6 +52,7 @@ mod service_request;
 mod settings;
 mod token;
 mod volume;
+mod volume_data;
 mod volume_job;
 mod what_if;
 
@@ -157,6 +158,10 @@ pub use token::{
 };
 pub use volume::{
     NewVolumeRequest, VolumeAdoption, VolumeChange, VolumeStoreRequest, VolumeStoreView, VolumeView,
+};
+pub use volume_data::{
+    BackupDetailsView, CoverageView, DataJob, DataJobRequest, DataJobView, DataJobsView,
+    RestoreOptions,
 };
 pub use volume_job::{
     BackupView, DrainRequest, DrainView, DrainedDeltaView, DrainedVolumeView, JobStateView,

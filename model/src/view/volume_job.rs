@@ -163,6 +163,7 @@ pub struct DrainView {
     /// Images that are on no other datastore.
     pub images: Vec<String>,
     /// Folders of volumes that are unknown to the cell. `POST /v1/volumes` can adopt those volumes.
+    /// If no host reaches the datastore, `volumes/` stands for them.
     /// Also the replaced disks, as `replaced/ID`, or `replaced/` if no host can list them.
     /// Also the reservations, as `placement/ID`.
     pub unknown: Vec<String>,

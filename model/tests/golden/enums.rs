@@ -101,6 +101,7 @@ fn guest_operation_encodings_are_stable() {
         StoreRequest::Pack { paths: vec![path()] },
         StoreRequest::Remove { paths: vec![path()], force: true },
         StoreRequest::Unpack { subpath: path(), is_files_volume: true, keep_kinds: false },
+        StoreRequest::Move { from: path(), to: "/q".to_owned() },
     ];
     check(
         &[
@@ -117,13 +118,14 @@ fn guest_operation_encodings_are_stable() {
     check(
         &requests,
         &expect![[r#"
-        List 0001022f7001
-        Resolve 0101022f7001
-        Push 02
-        Pack 0301022f70
-        Remove 0401022f7001
-        Unpack 05022f700100
-    "#]],
+            List 0001022f7001
+            Resolve 0101022f7001
+            Push 02
+            Pack 0301022f70
+            Remove 0401022f7001
+            Unpack 05022f700100
+            Move 06022f70022f71
+        "#]],
     );
     check(
         &operations,

@@ -149,6 +149,11 @@ fn stream_request_encoding_is_stable() {
         StreamRequest::ReceiveDisk(copy(StoredDisk::Volume(Box::new(volumes::volume(place))))),
         StreamRequest::BaseDiskReaders { datastore, containers: vec![container] },
         StreamRequest::Disks { datastore, ask: berth_model::stream::DiskRequest::ListReplaced },
+        StreamRequest::BackupCatalog {
+            store: "s".to_owned(),
+            endpoint,
+            other: Some("o".to_owned()),
+        },
     ];
     check(
         &requests,
@@ -184,6 +189,7 @@ fn stream_request_encoding_is_stable() {
             ReceiveDisk 1c01107070707070707070707070707070707004646174610764656661756c740010d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0046d61696e010101610162010102010173060103762f6e0701030173080110e0e0e0e0e0e0e0e0e0e0e0e0e0e0e0e00304050010d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d010d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d00174
             BaseDiskReaders 1d10d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d00120c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0
             Disks 1e10d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d001
+            BackupCatalog 1f017310e0e0e0e0e0e0e0e0e0e0e0e0e0e0e0e001016f
         "#]],
     );
 }
@@ -197,8 +203,17 @@ fn volume_stream_request_encoding_is_stable() {
         VolumeStreamRequest::Remove { volume: VOLUME, epoch: Epoch(1) },
         VolumeStreamRequest::Find,
         VolumeStreamRequest::Work { volume: volume.clone(), holder: Some((CONTAINER, Epoch(3))) },
-        VolumeStreamRequest::LimitedWork { volume, holder: None, bandwidth: Bytes(2) },
+        VolumeStreamRequest::LimitedWork {
+            volume: volume.clone(),
+            holder: None,
+            bandwidth: Bytes(2),
+        },
         VolumeStreamRequest::KeepCopy { volume: VOLUME, source: DATASTORE },
+        VolumeStreamRequest::DetailedWork {
+            volume,
+            holder: None,
+            details: Box::new(berth_model::volume_data::JobDetails::Capture(Default::default())),
+        },
     ];
     check(
         &requests,
@@ -209,6 +224,7 @@ fn volume_stream_request_encoding_is_stable() {
             Work 03107070707070707070707070707070707004646174610764656661756c740010d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0046d61696e010101610162010102010173060103762f6e0701030173080110e0e0e0e0e0e0e0e0e0e0e0e0e0e0e0e0030405000120c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c003
             LimitedWork 04107070707070707070707070707070707004646174610764656661756c740010d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0046d61696e010101610162010102010173060103762f6e0701030173080110e0e0e0e0e0e0e0e0e0e0e0e0e0e0e0e0030405000002
             KeepCopy 05107070707070707070707070707070707010d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0
+            DetailedWork 06107070707070707070707070707070707004646174610764656661756c740010d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0046d61696e010101610162010102010173060103762f6e0701030173080110e0e0e0e0e0e0e0e0e0e0e0e0e0e0e0e003040500000000000000000000
         "#]],
     );
 }

@@ -24,6 +24,7 @@ pub mod locks;
 mod marker;
 mod mount_point;
 mod registrar;
+mod reserve;
 
 pub use marker::MARKER;
 pub use mount_point::{FirstMount, expect_existing};
@@ -236,6 +237,8 @@ impl Datastore {
             .map_err(|error| io_error(&options, "measure", error.into()))?;
         let block = space.f_frsize;
         let free = if full { 0 } else { space.f_bavail.saturating_mul(block) };
+        // The next probe tries again.
+        let _ = self.keep_reserve(free);
         Ok(DatastoreFacts {
             name: self.name.clone(),
             capacity: Bytes(space.f_blocks.saturating_mul(block)),
@@ -291,7 +294,7 @@ impl Datastore {
         let name = directory.file_name().unwrap_or_default().to_string_lossy();
         let trash_path =
             self.trash().join(format!("{name}-{}", berth_node_base::randomness::word()));
-        match fs::rename(directory, &trash_path) {
+        match self.with_reserve(|| fs::rename(directory, &trash_path)) {
             Ok(()) => {
                 directory.parent().map_or(Ok(()), sync_directory)?;
                 Ok(Some(trash_path))

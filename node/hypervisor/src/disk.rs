@@ -102,12 +102,58 @@ pub trait DiskExport: Send {
     fn size(&self) -> Bytes;
 
     /// Returns the ranges of chunks that may have changed since the dirty bitmap `base` of
-    /// [`OpenDisk::show`] was created, in ascending order. Returns all chunks if the export has no
-    /// `base`.
+    /// [`OpenDisk::show`] was created, in ascending order. Without a `base`, returns the chunks
+    /// that may hold data.
     async fn changed(&mut self) -> io::Result<Vec<Range<u64>>>;
 
     /// Reads a chunk. Returns `None` if it is all zeros. The disk's last chunk may be short.
     async fn read(&mut self, piece: u64) -> io::Result<Option<Vec<u8>>>;
+
+    /// Reads a chunk without its holes.
+    async fn read_extents(&mut self, piece: u64) -> io::Result<Extents> {
+        Ok(Extents::of(&self.read(piece).await?.unwrap_or_default()))
+    }
+}
+
+/// The parts of a chunk that are not zeros, each with its offset in the chunk.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Extents(pub Vec<(usize, Vec<u8>)>);
+
+static ZERO_BLOCK: [u8; 4096] = [0; 4096];
+
+impl Extents {
+    pub fn of(chunk: &[u8]) -> Extents {
+        let mut extents = Extents::default();
+        extents.add(0, chunk);
+        extents
+    }
+
+    pub(crate) fn add(&mut self, mut offset: usize, data: &[u8]) {
+        for block in data.chunks(ZERO_BLOCK.len()) {
+            if *block != ZERO_BLOCK[..block.len()] {
+                match self.0.last_mut() {
+                    Some((start, last)) if *start + last.len() == offset => {
+                        last.extend_from_slice(block)
+                    }
+                    Some(_) | None => self.0.push((offset, block.to_vec())),
+                }
+            }
+            offset += block.len();
+        }
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.0.iter().map(|(_, data)| data.len()).sum()
+    }
+
+    /// Returns the chunk with its holes. All extents must be within `length`.
+    pub fn filled(&self, length: usize) -> Vec<u8> {
+        let mut chunk = vec![0; length];
+        for (start, data) in &self.0 {
+            chunk[*start..start + data.len()].copy_from_slice(data);
+        }
+        chunk
+    }
 }
 
 /// Returns the byte range of a chunk in a disk of `size`. The range is empty beyond the end of the

@@ -26,7 +26,7 @@ pub mod simulated;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 
-pub use disk::{DiskExport, MIRROR, MirrorOptions, OpenDisk, PIECE};
+pub use disk::{DiskExport, Extents, MIRROR, MirrorOptions, OpenDisk, PIECE};
 pub use mobility::{CopiedDisk, IncomingVm, Migratable, Mirroring};
 pub use plan::{CONSOLE_FILE, DISK_FILE, Deadlines, LaunchPlan, VolumeDisk, machine_name};
 

@@ -203,7 +203,7 @@ impl Options {
 
     fn check_backup_stores(&self) -> Result<(), OptionsError> {
         let mut names = BTreeSet::new();
-        for BackupStoreOptions { name, url: _, options: _ } in &self.backup_stores {
+        for BackupStoreOptions { name, .. } in &self.backup_stores {
             word("backup_stores.name", name)?;
             // The name also becomes part of a host label, which placement uses to find hosts with
             // this backup store. That label must be valid too.

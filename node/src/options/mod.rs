@@ -130,6 +130,9 @@ pub struct BackupStoreOptions {
     /// Object store options, such as its endpoint and access keys.
     #[serde(default, deserialize_with = "scalars_as_text")]
     pub options: BTreeMap<String, String>,
+    /// The keys that encrypt new backups, in the format of the keys for secrets.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key_file: Option<PathBuf>,
 }
 
 /// Converts scalars to strings. object_store takes every option as a string, but users write
@@ -156,7 +159,7 @@ fn scalars_as_text<'de, D: serde::Deserializer<'de>>(
 impl fmt::Debug for BackupStoreOptions {
     /// Omits the option values, so that access keys never reach a log.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { name, url, options } = self;
+        let Self { name, url, options, .. } = self;
         let options: Vec<_> = options.keys().collect();
         f.debug_struct("BackupStoreOptions")
             .field("name", name)

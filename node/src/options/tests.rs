@@ -69,6 +69,7 @@ fn validation_error_names_invalid_option() {
 #[test]
 fn backup_store_names_are_validated_and_secrets_are_not_logged() {
     let store = |name: &str| BackupStoreOptions {
+        key_file: None,
         name: name.into(),
         url: "s3://backups".into(),
         options: BTreeMap::from([("secret_access_key".into(), "hush".into())]),

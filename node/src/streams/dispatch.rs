@@ -98,6 +98,9 @@ pub(super) async fn admit(
         StreamRequest::Backups { store, endpoint } => {
             volumes::list_backups(link, &context, &store, endpoint).await
         }
+        StreamRequest::BackupCatalog { store, endpoint, other } => {
+            volumes::send_catalog(link, &context, &store, (endpoint, other)).await
+        }
         StreamRequest::SendDisk(copy) => disk_copy::send_disk(link, &context, *copy).await,
         StreamRequest::ReceiveDisk(copy) => disk_copy::receive_disk(link, &context, *copy).await,
         StreamRequest::BaseDiskReaders { datastore, containers } => {

@@ -123,7 +123,7 @@ fn vault(machine: &Machine) -> BackupStores {
     std::fs::create_dir_all(&directory).unwrap();
     let url = format!("file://{}", directory.display());
     let (name, options) = ("vault".to_owned(), Default::default());
-    BackupStores::new(&[BackupStoreOptions { name, url, options }]).unwrap()
+    BackupStores::new(&[BackupStoreOptions { name, url, options, key_file: None }]).unwrap()
 }
 
 fn tls(authority: &Authority, machine: &Machine, role: Role, id: &str) -> Tls {

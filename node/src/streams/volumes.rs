@@ -8,6 +8,7 @@ use crate::volumes::{self, blocking};
 use berth_model::stream::{
     DATA_MAX, FromNode, OutputStream, StreamRefusal, ToNode, VolumeStreamRequest,
 };
+use berth_model::volume_data::JobDetails;
 use berth_model::{Bytes, ContainerId, DatastoreId, EndpointId, Epoch, Volume, VolumeId};
 use berth_node_base::qcow2;
 use berth_node_datastore::Datastore;
@@ -20,6 +21,7 @@ use std::io;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::mpsc;
 
 /// Timeout for contacting an NFS server in a request that only checks a volume. A container start
 /// uses a longer timeout.
@@ -36,10 +38,13 @@ pub async fn serve(
         // Run a volume job even if the request's datastore is unreachable. The job looks up the
         // datastores that it needs, which may be others or none.
         (VolumeStreamRequest::Work { volume, holder }, _) => {
-            work(link, context, (*volume, holder), None).await
+            work(link, context, (*volume, holder), None, None).await
+        }
+        (VolumeStreamRequest::DetailedWork { volume, holder, details }, _) => {
+            work(link, context, (*volume, holder), None, Some(*details)).await
         }
         (VolumeStreamRequest::LimitedWork { volume, holder, bandwidth }, _) => {
-            work(link, context, (*volume, holder), Some(bandwidth)).await
+            work(link, context, (*volume, holder), Some(bandwidth), None).await
         }
         (_, Err(refusal)) => return refuse(link, refusal).await,
         (VolumeStreamRequest::Sizes(ids), Ok(datastore)) => {
@@ -91,6 +96,18 @@ pub async fn list_backups(
     Ok(())
 }
 
+pub(super) async fn send_catalog(
+    link: Link,
+    context: &StreamContext,
+    store: &str,
+    (endpoint, other): (EndpointId, Option<String>),
+) -> Result<(), StreamRefusal> {
+    let catalog =
+        async { context.backups.mounted(store).await?.catalog(endpoint, other.as_deref()).await };
+    send_result(link, async { Ok(codec::encode(&catalog.await.map_err(io::Error::other)?)) }).await;
+    Ok(())
+}
+
 pub async fn ask_nfs_server(link: Link, server: Ipv4Addr) -> Result<(), StreamRefusal> {
     let ask = move || nfs::ping(server, NFS_TIMEOUT).map(|()| Vec::new());
     send_result(link, blocking(ask)).await;
@@ -103,13 +120,15 @@ async fn work(
     context: &StreamContext,
     (volume, holder): (Volume, Option<(ContainerId, Epoch)>),
     bandwidth: Option<Bytes>,
+    details: Option<JobDetails>,
 ) {
     let (mut sender, mut receiver) = link.split();
     if send(&mut sender, &FromNode::Accepted).await.is_err() {
         return;
     }
     let (mut client, mut progress, leave) = JobClient::new();
-    client.bandwidth = bandwidth;
+    let ((step_sender, mut steps), (respond, mut responses)) = (mpsc::channel(1), mpsc::channel(1));
+    (client.bandwidth, client.details, client.steps) = (bandwidth, details, Some(step_sender));
     let working = async {
         let report = volume_jobs::execute(context, volume, holder, &client).await;
         // Dropping the `JobClient` closes the progress channel, which ends the `reporting` loop
@@ -118,9 +137,21 @@ async fn work(
         report
     };
     let reporting = async {
-        while progress.changed().await.is_ok() {
+        let mut waiting = None;
+        loop {
+            let layer = tokio::select! {
+                changed = progress.changed() => if changed.is_ok() { "" } else { return },
+                Some((step, response)) = steps.recv() => {
+                    waiting = Some(response);
+                    step.name()
+                }
+                Some(instant) = responses.recv() => {
+                    waiting.take().map(|it| it.send(instant));
+                    continue;
+                }
+            };
             let (current, total) = *progress.borrow_and_update();
-            let message = FromNode::Progress { layer: String::new(), current, total };
+            let message = FromNode::Progress { layer: layer.to_owned(), current, total };
             if send(&mut sender, &message).await.is_err() {
                 leave.send_replace(true);
                 return;
@@ -128,8 +159,10 @@ async fn work(
         }
     };
     let disconnect = async {
-        // No further message is expected, so any result means that the client has disconnected.
-        let _ = receiver.receive::<ToNode>().await;
+        while let Ok(Some(ToNode::Data(data))) = receiver.receive().await
+            && let Ok(instant) = codec::decode::<Option<u64>>(&data, DATA_MAX)
+            && respond.send(instant).await.is_ok()
+        {}
         leave.send_replace(true);
         std::future::pending::<Infallible>().await
     };

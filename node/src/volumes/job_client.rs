@@ -1,7 +1,9 @@
 //! The requester of a job, which receives progress reports and may disconnect at any time.
 
 use berth_model::Bytes;
-use tokio::sync::watch;
+use berth_model::volume_data::{BackupOrigin, CaptureStep, JobDetails, RestoreSource};
+use std::sync::OnceLock;
+use tokio::sync::{mpsc, oneshot, watch};
 
 /// The client that requested a volume job, such as a backup.
 pub struct JobClient {
@@ -9,6 +11,10 @@ pub struct JobClient {
     disconnected: watch::Receiver<bool>,
     /// The limit for a move, in bytes per second.
     pub(crate) bandwidth: Option<Bytes>,
+    pub(crate) details: Option<JobDetails>,
+    /// Passes each step of a capture to the leader, with the channel for its response.
+    pub(crate) steps: Option<mpsc::Sender<(CaptureStep, oneshot::Sender<Option<u64>>)>>,
+    instant: OnceLock<u64>,
 }
 
 impl JobClient {
@@ -18,7 +24,14 @@ impl JobClient {
         let (progress_sender, progress) = watch::channel((Bytes::ZERO, Bytes::ZERO));
         let (disconnect, disconnected) = watch::channel(false);
         (
-            JobClient { progress: progress_sender, disconnected, bandwidth: None },
+            JobClient {
+                progress: progress_sender,
+                disconnected,
+                bandwidth: None,
+                details: None,
+                steps: None,
+                instant: OnceLock::new(),
+            },
             progress,
             disconnect,
         )
@@ -28,6 +41,44 @@ impl JobClient {
     #[cfg(test)]
     pub fn always_connected() -> JobClient {
         JobClient::new().0
+    }
+
+    pub(crate) fn origin(&self) -> BackupOrigin {
+        let Some(JobDetails::Capture(origin)) = &self.details else {
+            return BackupOrigin::default();
+        };
+        BackupOrigin { instant: self.instant.get().copied(), ..origin.clone() }
+    }
+
+    pub(crate) fn restore_source(&self) -> Option<&RestoreSource> {
+        if let Some(JobDetails::Restore(source)) = &self.details { Some(source) } else { None }
+    }
+
+    /// Waits until the leader lets a capture with peers pass `step`.
+    pub(crate) async fn pass(&self, step: CaptureStep) -> Result<(), String> {
+        let Some(steps) = self.steps.as_ref().filter(|_| !self.origin().peers.is_empty()) else {
+            return Ok(());
+        };
+        let (sender, response) = oneshot::channel();
+        let ask = async {
+            steps.send((step, sender)).await.map_err(|error| error.to_string())?;
+            response.await.map_err(|error| error.to_string())
+        };
+        if let (CaptureStep::Frozen, Some(instant)) = (step, self.until_disconnected(ask).await?) {
+            self.instant.get_or_init(|| instant);
+        }
+        Ok(())
+    }
+
+    /// Returns a warning if the volume was captured without its peers.
+    pub(crate) fn missed_peers(&self) -> Option<String> {
+        let BackupOrigin { peers, instant, .. } = self.origin();
+        (!peers.is_empty() && instant.is_none()).then(|| {
+            format!(
+                "warning: not captured at the same instant as {}",
+                Vec::from_iter(peers).join(", ")
+            )
+        })
     }
 
     pub fn report_progress(&self, done: Bytes, total: Bytes) {

@@ -37,10 +37,12 @@ impl VolumeJobLock {
         id: VolumeId,
     ) -> io::Result<Option<VolumeJobLock>> {
         let volumes = datastore.volumes(folder);
-        fs::create_dir_all(&volumes)?;
+        datastore.with_reserve(|| fs::create_dir_all(&volumes))?;
         let path = volumes.join(format!("{id}.lock"));
         loop {
-            let file = File::options().write(true).create(true).truncate(false).open(&path)?;
+            let file = datastore.with_reserve(|| {
+                File::options().write(true).create(true).truncate(false).open(&path)
+            })?;
             match flock(&file, FlockOperation::NonBlockingLockExclusive) {
                 Ok(()) => {}
                 Err(Errno::WOULDBLOCK) => return Ok(None),

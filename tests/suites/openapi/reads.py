@@ -12,10 +12,11 @@ from berth_api import Client
 from berth_api.models import ProblemView
 
 # Reads that return a documented problem on a simulated cell without failures, uplinks, backup stores or files.
-PROBLEMS = {"getIncident": 404, "getNetwork": 404, "getContainerNetwork": 404, "listBackups": 409, "getArchive": 409,
+PROBLEMS = {"getIncident": 404, "getNetwork": 404, "getContainerNetwork": 404, "listBackups": 409,
+            "listBackupDetails": 409, "getArchive": 409,
             "openTerminal": 409}
 # Optional parameters that these reads need.
-OPTIONAL = {"getImage": ["endpoint"], "listBackups": ["store"]}
+OPTIONAL = {"getImage": ["endpoint"], "listBackups": ["store"], "listBackupDetails": ["store"]}
 SELECT = [{"label": "app", "op": "in", "values": ["web"]}]
 
 

@@ -167,6 +167,13 @@ pub const ACTIONS: &[Action] = &[
     action("berth status", 1, |it| it.cli("status").is_ok()),
     action("berth volume resize", 1, |it| cli(it, &VOLUMES, "volume resize {} 2GiB")),
     action("berth volume snapshot", 1, |it| cli(it, &VOLUMES, "volume snapshot --detach {}")),
+    action("berth volume backup", 1, |it| {
+        cli(it, &VOLUMES, "volume backup --detach {} --to backups")
+    }),
+    action("berth volume restore", 1, |it| {
+        cli(it, &VOLUMES, "volume restore --detach {} --from backups")
+    }),
+    action("berth volume coverage", 1, |it| it.cli("volume coverage").is_ok()),
 ];
 
 fn docker(user: &User<'_>, request: &str) -> bool {

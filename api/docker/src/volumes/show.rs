@@ -65,6 +65,7 @@ pub fn status(fleet: &Fleet, volume: &Volume) -> Value {
         "hosts": connected.map(|host| &host.facts.name).collect::<Vec<_>>(),
         "state": volume.state.name(),
         "shared": volume.is_shared(),
+        "snapshots": volume.snapshots.len(),
         "labels": volume.meta.labels,
         "options": berth_model::volume_creation::effective_options(&volume.options),
         "holder": holder.map(|vm| &vm.name),

@@ -11,21 +11,19 @@
 //!
 //! Does not: store state outside the fleet, or decide which job comes next.
 
-mod relayed;
+mod attempt;
+mod capture;
 
+use super::Controllers;
 use super::driver::{Controller, Job, Pass, PassError};
-use super::{Controllers, submit_once, submit_own};
-use crate::streams::{StreamChunk, StreamError};
-use berth_model::command::CommandBody;
+use attempt::run_job;
 use berth_model::recovery::KEEPS_DISKS_LABEL;
-use berth_model::stream::{StreamRequest, VolumeStreamRequest};
 use berth_model::{
-    Bytes, ContainerId, DatastoreId, Epoch, Host, HostId, HostState, IdempotencyKey, JobReport,
-    JobState, Timestamp, VmState, Volume, VolumeId, VolumeJob, VolumePlace, VolumeWork,
+    ContainerId, DatastoreId, Epoch, Host, HostId, HostState, JobState, Timestamp, VmState, Volume,
+    VolumeId, VolumeJob, VolumeWork,
 };
-use berth_scheduler::{Consistency, Fleet, ReadError, SubmitError};
-use berth_wire::codec;
-use sha2::{Digest as _, Sha256};
+use berth_scheduler::Fleet;
+use capture::Captures;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,18 +38,8 @@ const PERIOD: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(50);
 /// The delay before a volume job is retried. A node needs time to clean up an interrupted attempt.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// The retry delay of jobs that clean up after a volume move. These jobs only free space, so they
-/// are not urgent.
-const CLEANUP_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// The maximum number of concurrent jobs per host that read or write whole disks.
 const JOBS_PER_HOST_MAX: usize = 2;
-/// Minimum interval between progress updates of a volume job. An update also requires the progress
-/// to have advanced by [`PROGRESS_STEP_PERMILLE`].
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
-const PROGRESS_STEP_PERMILLE: u16 = 50;
-/// The maximum size of a job report, in bytes.
-const REPORT_MAX: usize = 1 << 20;
-
 /// The parameters of a volume job, such as its host, as derived from the current fleet. When they
 /// change, the job's stream to the node is closed and the job restarts 10 s later.
 #[derive(Clone, Debug, PartialEq)]
@@ -77,6 +65,7 @@ pub(super) struct VolumeJobs {
     /// The earliest time at which each volume's job may start.
     not_before: BTreeMap<VolumeId, Instant>,
     slots: BTreeMap<HostId, Arc<Semaphore>>,
+    captures: Arc<Captures>,
 }
 
 impl From<Arc<Controllers>> for VolumeJobs {
@@ -86,6 +75,7 @@ impl From<Arc<Controllers>> for VolumeJobs {
             jobs: Default::default(),
             not_before: Default::default(),
             slots: Default::default(),
+            captures: Default::default(),
         }
     }
 }
@@ -133,7 +123,13 @@ impl VolumeJobs {
         let slots = self.slots.entry(order.host);
         let slots = slots.or_insert_with(|| Arc::new(Semaphore::new(JOBS_PER_HOST_MAX))).clone();
         let slots = needs_slot(&order).then_some(slots);
-        let task = pass.spawn(run_job(Arc::clone(&self.controllers), id, order.clone(), slots));
+        let task = pass.spawn(run_job(
+            Arc::clone(&self.controllers),
+            id,
+            order.clone(),
+            slots,
+            self.captures.clone(),
+        ));
         RunningJob { order, task }
     }
 }
@@ -289,172 +285,6 @@ fn needs_slot(order: &JobOrder) -> bool {
 
 fn is_connected(host: &Host) -> bool {
     matches!(host.state, HostState::Connected { .. })
-}
-
-/// Why an attempt at a job failed. The job is retried.
-#[derive(Debug, thiserror::Error)]
-enum JobError {
-    #[error(transparent)]
-    Read(#[from] ReadError),
-    #[error(transparent)]
-    Stream(#[from] StreamError),
-    #[error(transparent)]
-    Submit(#[from] SubmitError),
-    #[error(transparent)]
-    Relay(super::disk_relay::RelayError),
-}
-
-/// Retries the job until its result is recorded or `order` is out of date.
-async fn run_job(
-    controllers: Arc<Controllers>,
-    id: VolumeId,
-    order: JobOrder,
-    slots: Option<Arc<Semaphore>>,
-) {
-    let work = order.work.name();
-    let pause = if matches!(order.work, VolumeWork::Clear { .. }) {
-        CLEANUP_RETRY_INTERVAL
-    } else {
-        RETRY_INTERVAL
-    };
-    loop {
-        let permit = match &slots {
-            Some(slots) => slots.acquire().await.ok(),
-            None => None,
-        };
-        let Err(error) = run_on_node(&controllers, id, &order).await else { return };
-        drop(permit);
-        controllers.metrics.volume_job(work, "again");
-        tracing::warn!(%error, volume = %id, work, "volume job did not finish; retrying");
-        tokio::time::sleep(pause).await;
-    }
-}
-
-async fn run_on_node(
-    controllers: &Controllers,
-    id: VolumeId,
-    order: &JobOrder,
-) -> Result<(), JobError> {
-    let fleet = controllers.scheduler.read(Consistency::Linearizable).await?.fleet;
-    let volume = fleet
-        .volume(id)
-        .filter(|volume| self::order(&fleet, volume, Some(order.host)).as_ref() == Some(order));
-    let (Some(volume), Some(host)) = (volume, fleet.host(order.host)) else { return Ok(()) };
-    let bandwidth = fleet.availability_policy(host.cluster).migration.bandwidth;
-    let bandwidth = bandwidth.filter(|_| matches!(order.work, VolumeWork::Move { .. }));
-    if let Some(to) =
-        fleet.relayed_move_of(volume).filter(|_| !order.cancelled && order.holder.is_none())
-    {
-        return relayed::run(controllers, (volume, to), order, bandwidth).await;
-    }
-    relayed::keep_copy(controllers, &fleet, volume).await?;
-    let Some([limited, plain]) = requests(volume, order, bandwidth) else { return Ok(()) };
-    let stream = match controllers.streams.open(host, limited).await {
-        // A node of an earlier release moves the volume without a limit.
-        Err(StreamError::Older(_)) => controllers.streams.open(host, plain).await,
-        opened => opened,
-    };
-    let (_open, mut receiver) = stream?.split();
-    let protocol_error = || StreamError::Confused(host.facts.name.clone());
-    let (mut report, mut progress) = (Vec::new(), Progress::begin());
-    while let Some(chunk) = receiver.next().await? {
-        if let StreamChunk::Progress { current, total, .. } = chunk {
-            progress.record(controllers, (id, order.since), (current, total)).await;
-        } else if let StreamChunk::Output { data, .. } = chunk
-            && report.len() + data.len() <= REPORT_MAX
-        {
-            report.extend_from_slice(&data);
-        } else {
-            return Err(protocol_error().into());
-        }
-    }
-    let report: JobReport = codec::decode(&report, REPORT_MAX).map_err(|_| protocol_error())?;
-    let outcome = match report.state {
-        JobState::Done { .. } => "done",
-        JobState::Failed { .. } => "failed",
-        JobState::Going { .. } | JobState::Cancelled => return Err(protocol_error().into()),
-    };
-    let command = CommandBody::TellVolumeJob { id, since: order.since, report: Box::new(report) };
-    submit_once(controllers, Some(result_key(id, order)), command).await?;
-    controllers.metrics.volume_job(order.work.name(), outcome);
-    Ok(())
-}
-
-/// Returns the idempotency key of the command that records a job's result. A volume move and the
-/// subsequent clean-up are one job in the fleet, so the key includes the type of work. Otherwise,
-/// if two leaders reported the move's result, the second report could be mistaken for the
-/// clean-up's result.
-fn result_key(id: VolumeId, order: &JobOrder) -> IdempotencyKey {
-    let digest = Sha256::new()
-        .chain_update(id.as_bytes())
-        .chain_update(order.since.0.to_be_bytes())
-        .chain_update(order.work.name())
-        .finalize();
-    let mut key = [0; 16];
-    key.copy_from_slice(&digest[..16]);
-    IdempotencyKey::from_bytes(key)
-}
-
-/// Returns the job's request with the bandwidth limit, if there is one, and without it.
-fn requests(
-    volume: &Volume,
-    order: &JobOrder,
-    bandwidth: Option<Bytes>,
-) -> Option<[StreamRequest; 2]> {
-    let VolumePlace::Disk { datastore: place, folder } = &volume.place else { return None };
-    // A clean-up after a move addresses the datastore whose leftover files it deletes, because the
-    // host may not reach the volume's current datastore.
-    let datastore =
-        if let VolumeWork::Clear { datastore, .. } = order.work { datastore } else { *place };
-    Some([bandwidth, None].map(|bandwidth| {
-        let (volume, holder) = (Box::new(volume.clone()), order.holder);
-        let ask = match bandwidth {
-            Some(bandwidth) => VolumeStreamRequest::LimitedWork { volume, holder, bandwidth },
-            None => VolumeStreamRequest::Work { volume, holder },
-        };
-        StreamRequest::Volumes { datastore, folder: folder.clone(), ask }
-    }))
-}
-
-/// Limits the rate at which a volume job's progress is written to the Raft log.
-struct Progress {
-    reported_permille: u16,
-    at: Instant,
-}
-
-impl Progress {
-    fn begin() -> Progress {
-        Progress { reported_permille: 0, at: Instant::now() }
-    }
-
-    /// Records the progress if an update is due. A failure is only logged, because an error would abort a
-    /// job that may have run for hours.
-    async fn record(
-        &mut self,
-        controllers: &Controllers,
-        (id, since): (VolumeId, Timestamp),
-        (current, total): (Bytes, Bytes),
-    ) {
-        let Some(permille) = self.next(current, total, Instant::now()) else { return };
-        let report = Box::new(JobReport { state: JobState::Going { permille }, snapshots: None });
-        if let Err(error) =
-            submit_own(controllers, CommandBody::TellVolumeJob { id, since, report }).await
-        {
-            tracing::debug!(%error, volume = %id, "cannot record the progress of a volume job");
-        }
-    }
-
-    fn next(&mut self, current: Bytes, total: Bytes, now: Instant) -> Option<u16> {
-        let permille = (u128::from(current.0) * 1000).checked_div(u128::from(total.0))?;
-        let permille = u16::try_from(permille.min(1000)).ok()?;
-        if permille < self.reported_permille + PROGRESS_STEP_PERMILLE
-            || now < self.at + PROGRESS_INTERVAL
-        {
-            return None;
-        }
-        *self = Progress { reported_permille: permille, at: now };
-        Some(permille)
-    }
 }
 
 #[cfg(test)]

@@ -12,9 +12,11 @@ use super::driver::{Controller, Pass, PassError};
 use super::volume_jobs::is_possible;
 use super::{Controllers, submit_own};
 use crate::clock;
+use crate::inventory::{Inventory, capture_group};
 use berth_model::command::CommandBody;
 use berth_model::volume::series;
-use berth_model::{JobState, Timestamp, Volume, VolumeId, VolumeSchedule, VolumeState, VolumeWork};
+use berth_model::volume_data::DataCommand;
+use berth_model::{JobState, Timestamp, Volume, VolumeId, VolumeSchedule, VolumeWork};
 use berth_scheduler::{Consistency, Fleet, SubmitError};
 use chrono::DateTime;
 use std::collections::{BTreeMap, BTreeSet};
@@ -72,8 +74,17 @@ async fn start_due(
         let volume = fleet.volume(*id).filter(|_| *at <= now);
         volume.is_some_and(|volume| fleet.volume_schedule(volume.endpoint(), name).is_some())
     });
-    for ((id, schedule), work) in due(fleet, attempts, now) {
+    let mut due = BTreeMap::from_iter(due(fleet, attempts, now));
+    while let Some(((id, schedule), work)) = due.pop_first() {
         let name = work.name();
+        let volumes = capture_group(fleet, id, |it| due.contains_key(&(it.id, schedule.clone())));
+        let together = DataCommand::StartJobs { volumes: volumes.clone(), work: work.clone() };
+        // If one volume is refused, the others still get their jobs, one by one.
+        if volumes.len() > 1 && submit_own(controllers, together.into()).await.is_ok() {
+            due.retain(|(id, _), _| !volumes.contains(id));
+            attempts.extend(volumes.into_iter().map(|id| ((id, schedule.clone()), now)));
+            continue;
+        }
         let start = CommandBody::StartVolumeJob { id, work: Box::new(work) };
         match submit_own(controllers, start).await {
             Ok(()) => {}
@@ -99,8 +110,11 @@ fn due(
     if fleet.roll_call().is_some() {
         return Vec::new();
     }
-    for (volume, name, schedule) in scheduled(fleet) {
-        let attempt_at = next_attempt(volume, name, schedule, attempts, now);
+    let all = BTreeMap::from_iter(
+        scheduled(fleet).map(|(volume, name, schedule)| ((name, volume.id), (volume, schedule))),
+    );
+    for (key @ (name, _), attempt_at) in start_times(fleet, &all, attempts, now) {
+        let (volume, schedule) = all[&key];
         let waits_longer = due.get(&volume.id).is_none_or(|(other, _, _)| attempt_at < *other);
         if attempt_at <= now
             && volume.work().is_none()
@@ -116,6 +130,41 @@ fn due(
         }
     }
     due.into_iter().map(|(id, (_, name, work))| ((id, name.to_owned()), work)).collect()
+}
+
+/// Returns the time of each schedule's next job on each volume, except for jobs that wait for a peer.
+fn start_times<'a>(
+    fleet: &Fleet,
+    all: &BTreeMap<(&'a str, VolumeId), (&Volume, &VolumeSchedule)>,
+    attempts: &LastAttempts,
+    now: Timestamp,
+) -> BTreeMap<(&'a str, VolumeId), Timestamp> {
+    let mut times = BTreeMap::new();
+    for (&(name, id), &(volume, schedule)) in all {
+        let at = next_attempt(volume, name, schedule, attempts, now);
+        // The other volumes of its containers join a regular run early. A first run or a retry could
+        // recur so often that it would push their older backups out.
+        let is_regular = at <= now
+            && at == due_since(volume, name, schedule, now)
+            && at > volume.meta.created_at
+            && volume.job.as_ref().is_none_or(|it| matches!(it.state, JobState::Done { .. }))
+            && is_possible(fleet, volume, &work(schedule, name.to_owned()));
+        let group = if is_regular {
+            capture_group(fleet, id, |it| all.contains_key(&(name, it.id)))
+        } else {
+            [id].into()
+        };
+        let is_busy = |id: &VolumeId| all[&(name, *id)].0.work().is_some();
+        if !(group.iter().any(is_busy) && now.0 < at.0.saturating_add(AFTER_FAILURE_MS)) {
+            for id in group {
+                times
+                    .entry((name, id))
+                    .and_modify(|it: &mut Timestamp| *it = at.min(*it))
+                    .or_insert(at);
+            }
+        }
+    }
+    times
 }
 
 /// Returns the earliest time to start a schedule's job on `volume`. An unsuccessful attempt
@@ -145,15 +194,14 @@ pub fn overdue(fleet: &Fleet, now: Timestamp) -> usize {
     late.map(|(volume, _, _)| volume.id).collect::<BTreeSet<VolumeId>>().len()
 }
 
-/// Yields every ready volume that has a disk, paired with each schedule that selects the volume.
+/// Yields every volume with data, paired with each schedule that covers it.
 fn scheduled(fleet: &Fleet) -> impl Iterator<Item = (&Volume, &str, &VolumeSchedule)> {
     fleet.volume_schedules().flat_map(move |(endpoint, name, schedule)| {
-        let volumes = fleet.volumes_of(endpoint).filter(move |volume| {
-            volume.state == VolumeState::Ready
-                && volume.datastore().is_some()
-                && schedule.selector.matches(&volume.meta.labels)
-        });
-        volumes.map(move |volume| (volume, name, schedule))
+        Vec::from_iter(
+            Inventory::of(fleet, endpoint)
+                .covered(&schedule.selector)
+                .map(|it| (it.volume, name, schedule)),
+        )
     })
 }
 

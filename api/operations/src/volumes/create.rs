@@ -94,7 +94,7 @@ pub async fn reuse(
 }
 
 /// Chooses the location of a volume that does not belong to a container yet.
-fn place_standalone(
+pub(crate) fn place_standalone(
     context: &Context,
     view: &View,
     new: &mut PlannedVolume,

@@ -92,3 +92,16 @@ pub async fn sizes<'a>(
     sizes.extend(join_all(responses).await.into_iter().flatten().flatten());
     sizes
 }
+
+/// Waits for the file servers of these volumes to stop, if their last containers have just stopped.
+pub async fn await_idle_servers(context: &Context, volumes: &[VolumeId]) {
+    const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(20);
+    let lingers = |fleet: &Fleet, id: VolumeId| {
+        fleet.volume_holders(id).any(|(vm, _)| vm.spec.is_file_server())
+            && !fleet.volume_users(id).any(|vm| vm.state.holds_volumes())
+    };
+    let mut fleets = context.operations.scheduler.watch();
+    let stopped = fleets.wait_for(|fleet| !volumes.iter().any(|id| lingers(fleet, *id)));
+    // After a timeout, the caller's command is refused with the server's name.
+    let _ = tokio::time::timeout(TIMEOUT, stopped).await;
+}

@@ -64,7 +64,8 @@ impl Assessor {
     fn refresh(self: &Arc<Self>, fleet: &Arc<Fleet>, turn: OwnedMutexGuard<()>) {
         let began_at = clock::now();
         let is_fresh = |it: &Arc<Assessment>| {
-            it.fleet.index() >= fleet.index()
+            // Backups age while the fleet stays as it is.
+            it.fleet.index() >= fleet.index() && began_at.0.abs_diff(it.began_at.0) < 60_000
                 || !is_small(fleet) && (it.began_at..it.reused_until).contains(&began_at)
         };
         if self.newest.borrow().as_ref().is_some_and(is_fresh) {

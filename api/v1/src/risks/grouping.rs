@@ -3,10 +3,15 @@
 use super::texts::{self, Finding};
 use crate::machines::{self, Schedulers};
 use crate::show;
+use berth_api_operations::clock;
+use berth_api_operations::inventory::Inventory;
 use berth_metrics::fleet::Gauges;
+use berth_model::files::FILES_VOLUME;
 use berth_model::self_check::SchedulerProblem;
 use berth_model::view::RiskView;
-use berth_model::{Cluster, EndpointId, Record, Scope, Volume, VolumeState, service::Service};
+use berth_model::{
+    Cluster, EndpointId, Record, Scope, Timestamp, Volume, VolumeState, service::Service,
+};
 use berth_scheduler::Fleet;
 
 use berth_scheduler_core::placement::failover_capacity;
@@ -15,6 +20,8 @@ use berth_scheduler_core::whatif::{Preview, Stage};
 use std::collections::{BTreeMap, BTreeSet};
 
 const AFFECTED_MAX: usize = 100;
+/// The age at which a backup counts as old if no schedule renews it.
+const BACKUP_MINUTES_MAX: u64 = 7 * 24 * 60;
 
 /// Risks by their ID.
 #[derive(Clone, Default)]
@@ -36,25 +43,48 @@ impl Risks {
         let mut risks = Risks::default();
         risks.add_workloads(fleet, protection, true);
         fleet.clusters().for_each(|cluster| risks.add_cluster(fleet, cluster));
-        let is_unsaved = |it: &&Volume| {
-            it.state == VolumeState::Ready
-                && it.datastore().is_some()
-                && fleet.newest_backup(it).is_none()
-                && !it.anonymous
-                && !it.holds_pushed_files()
-        };
-        for volume in fleet.volumes().filter(is_unsaved) {
-            let endpoint = show::endpoint_name(fleet, volume.endpoint());
-            let summary = "these volumes have no backup, and would be lost with their datastore";
-            let risk = risks.add(
-                "no-volume-backup",
-                &[&endpoint],
-                summary,
-                "run `berth volume backup`, or schedule backups",
-            );
-            risk.affected.insert((volume.endpoint(), volume.name.clone()));
+        for endpoint in BTreeSet::from_iter(
+            fleet.volumes().map(Volume::endpoint).chain(fleet.volume_schedules().map(|it| it.0)),
+        ) {
+            risks.add_data(fleet, endpoint, clock::now());
         }
         risks
+    }
+
+    fn add_data(&mut self, fleet: &Fleet, endpoint: EndpointId, now: Timestamp) {
+        let (inventory, name) =
+            (Inventory::of(fleet, endpoint), show::endpoint_name(fleet, endpoint));
+        let remedy =
+            format!("run `berth volume backup endpoint:{name} --to STORE`, or schedule backups");
+        for disk in inventory.with_data().filter(|it| is_valuable(fleet, it.volume)) {
+            let schedules =
+                inventory.schedules_of(disk).into_iter().filter(|it| it.1.store.is_some());
+            let minutes = schedules
+                .map(|it| 2 * u64::from(it.1.every_minutes))
+                .min()
+                .unwrap_or(BACKUP_MINUTES_MAX);
+            let (cause, summary) = match fleet.newest_backup(disk.volume) {
+                None => (
+                    "no-volume-backup",
+                    "these volumes have no backup, and would be lost with their datastore",
+                ),
+                Some(at) if now.0.saturating_sub(at.0) > minutes * 60_000 => (
+                    "old-volume-backup",
+                    "the newest backup of these volumes is older than two of their schedule's intervals, or than a week without a schedule",
+                ),
+                Some(_) => continue,
+            };
+            self.add(cause, &[&name], summary, &remedy).affected.insert((endpoint, disk.title()));
+        }
+        for (_, schedule, _) in fleet
+            .volume_schedules()
+            .filter(|it| it.0 == endpoint && inventory.covered(&it.2.selector).next().is_none())
+        {
+            let remedy = "name its data with `berth volume schedule set`, or delete it";
+            self.add("empty-schedule", &[&name], "these schedules cover no data", remedy)
+                .affected
+                .insert((endpoint, schedule.to_owned()));
+        }
     }
 
     /// Returns the risks that a planned operation adds to the state `old`.
@@ -312,6 +342,16 @@ impl Risks {
             gauges.set(&labels, risk.affected.len().max(1) as f64);
         }
     }
+}
+
+/// Leaves out files that only clients have written, and anonymous volumes that end with their run.
+fn is_valuable(fleet: &Fleet, volume: &Volume) -> bool {
+    let is_only_pushed = volume.name == FILES_VOLUME
+        && volume.state == VolumeState::Planned
+        && fleet.contents(volume).uses.is_empty();
+    let mut users = fleet.volume_users(volume.id);
+    !is_only_pushed
+        && (!volume.anonymous || users.any(|vm| vm.task().is_none() && !vm.spec.auto_remove))
 }
 
 /// Omits the choices of the workload's owner. The loss of the only rack or cluster that it can use is hopeless.

@@ -77,7 +77,11 @@ pub const OPERATIONS: &[Operation] = &[
 async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let datastore = lookup::datastore(&reading.fleet, call.path("datastore"))?;
-    let unknown = unknown(&call.api, &reading.fleet, datastore).await?;
+    let is_lost = !reading.fleet.hosts_at(datastore.id).any(|it| it.is_connected());
+    let unknown = match unknown(&call.api, &reading.fleet, datastore).await {
+        Err(_) if is_lost => vec!["volumes/".to_owned()],
+        found => found?,
+    };
     let readers = images::readers(&call.api, &newest(&call.api), datastore.id).await;
     let mut view = left(&newest(&call.api), datastore.id, &BTreeMap::new(), unknown);
     view.image_readers = images::states(&newest(&call.api), &readers);

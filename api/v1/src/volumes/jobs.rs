@@ -18,10 +18,12 @@ use actix_web::http::StatusCode;
 use berth_api_operations::access::RequiredAccess;
 use berth_api_operations::clock;
 use berth_api_operations::controllers::volume_schedules::name_at;
+use berth_api_operations::{inventory::Inventory, restore};
 use berth_model::command::CommandBody;
 use berth_model::stream::StreamRequest;
-use berth_model::view::{BackupView, ListView, VolumeJobRequest, bounds};
+use berth_model::view::{BackupView, ListView, RestoreOptions, VolumeJobRequest, bounds};
 use berth_model::volume::{MANUAL, is_manual_backup};
+use berth_model::volume_data::DataName;
 use berth_model::{
     Access, ContainerVm, Datastore, EndpointId, Host, JobReport, JobState, Volume, VolumeId,
     VolumeJob, VolumeWork,
@@ -57,6 +59,7 @@ pub const OPERATIONS: &[Operation] = &[
             ProblemKind::Contradiction,
             ProblemKind::InUse,
             ProblemKind::NameTaken,
+            ProblemKind::NoRoom,
             ProblemKind::QuotaExceeded,
             ProblemKind::LowSpace,
         ],
@@ -122,9 +125,41 @@ async fn start(call: Call) -> Result<HttpResponse, Problem> {
     let (id, owner) = (volume.id, volume.endpoint());
     let has_started = write.has_done(fleet, START);
     let work = work(fleet, request)?;
+    if let VolumeWork::Snapshot { .. } | VolumeWork::BackUp { .. } | VolumeWork::Restore { .. } =
+        work
+        && let Ok(DataName::Directory(path)) = Inventory::of(fleet, owner).parse(&volume.name)
+    {
+        let detail =
+            format!("volume {} is a name for the directory {path}; use that path", volume.name);
+        return Err(Problem::new(ProblemKind::Conflict, detail));
+    }
     if !has_started {
         check_feasible(fleet, volume, &work)
             .map_err(|reason| Problem::new(ProblemKind::Conflict, reason))?;
+    }
+    if let VolumeWork::Restore { store, backup } = &work
+        && restore::is_supported(fleet)
+        && fleet.volume_named(owner, &volume.name) == Some(volume)
+    {
+        let ((context, view), mut options) =
+            (write.scope(&call, fleet, owner), RestoreOptions::default());
+        options.backup = Some(backup.clone());
+        let name = DataName::Volume(volume.name.clone());
+        if volume.holds_pushed_files() && !has_started {
+            let mut trial = options.clone();
+            trial.dry_run = true;
+            let plan = restore::start(&context, &view, &name, (store, None), &trial).await;
+            if let Some((hidden, ..)) = plan.map_err(|error| call.problem(error))?.jobs.get(1) {
+                let detail = format!(
+                    "the disk of {hidden} would hide restored files; `berth volume restore` and startDataJobs restore both"
+                );
+                return Err(Problem::new(ProblemKind::Conflict, detail));
+            }
+        }
+        let started = restore::start(&context, &view, &name, (store, None), &options).await;
+        return started
+            .map_err(|error| call.problem(error))
+            .and_then(|_| volume_response(&call, id));
     }
     // Do not resubmit on a retry if the snapshot's or backup's name was generated. That name
     // contains the current time, so the command would differ from the first attempt's and be
@@ -209,7 +244,11 @@ async fn backups(call: Call) -> Result<HttpResponse, Problem> {
 }
 
 /// Checks that some host can run the job. The error is the reason why no host can.
-fn check_feasible(fleet: &Fleet, volume: &Volume, work: &VolumeWork) -> Result<(), String> {
+pub(super) fn check_feasible(
+    fleet: &Fleet,
+    volume: &Volume,
+    work: &VolumeWork,
+) -> Result<(), String> {
     match work {
         VolumeWork::Move { to } => match fleet.datastore(*to) {
             Some(to) => movable(fleet, volume, to),
@@ -305,19 +344,8 @@ fn storable(fleet: &Fleet, volume: &Volume, store: &str) -> Result<(), String> {
 
 /// Checks that some connected host has both the backup store and the volume's datastore.
 fn reachable(fleet: &Fleet, volume: &Volume, store: &str) -> Result<(), String> {
-    let mut hosts = hosts_with(fleet, store).peekable();
-    if hosts.peek().is_none() {
-        return Err(no_store(store));
-    }
-    let datastore = volume.datastore().and_then(|id| fleet.datastore(id));
-    match datastore {
-        Some(at) if !hosts.any(|host| at.hosts.contains(&host.id)) => Err(format!(
-            "no connected host with backup store {store} reaches {}; add the store to the \
-             configuration of a node that does",
-            at.name
-        )),
-        Some(_) | None => Ok(()),
-    }
+    hosts_with(fleet, store).next().ok_or_else(|| no_store(store))?;
+    restore::check_reachable(fleet, volume.datastore(), store).map_err(|error| error.message)
 }
 
 /// Returns the container VM that has the volume mounted writable, and its host.

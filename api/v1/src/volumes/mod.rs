@@ -2,6 +2,7 @@
 //! removes volumes.
 
 mod adoption;
+pub(crate) mod data;
 pub mod drain;
 pub mod jobs;
 pub mod lifecycle;

@@ -26,6 +26,8 @@ const IMAGE_COMMANDS: [&str; 8] =
 pub struct CommandLine {
     pub push_outside: bool,
     pub pod: bool,
+    pub leave_pod: bool,
+    pub keep_path: bool,
     /// The options before the command.
     pub global: Vec<String>,
     pub command: String,
@@ -51,6 +53,8 @@ impl CommandLine {
         while let Some(word) = arguments.next() {
             match word.as_str() {
                 "--pod" => line.pod = true,
+                "--leave-pod" => line.leave_pod = true,
+                "--keep-path" => line.keep_path = true,
                 "--push-outside" => line.push_outside = true,
                 option if option.starts_with('-') => {
                     let value = GLOBAL_WITH_VALUE.contains(&option).then(|| arguments.next());

@@ -11,7 +11,7 @@ use super::command_line::CommandLine;
 use super::project::{Project, list};
 use super::shape::{EXTERNAL_VOLUMES, Shape, is_pods_own};
 use super::sources::{self, Sources};
-use super::{images, leftovers, on_endpoint, wait_for};
+use super::{images, leftovers, on_endpoint, pod_volumes, wait_for};
 use crate::project::pod::relay::Relay;
 use crate::project::pod::{self, engine};
 use crate::project::{docker, files, push};
@@ -19,6 +19,7 @@ use anyhow::{Context, Result, bail, ensure};
 use berth_cli_base::{progress, units};
 use berth_model::files::{FileKind, FileVersion, PushPlan, is_within};
 use berth_model::pod::{DIRECTORY_LABEL, PROJECT_LABEL};
+use berth_model::volume_data::COMPOSE_PROJECT_LABEL;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
@@ -26,7 +27,6 @@ use std::collections::BTreeSet;
 const SHAPE_LABEL: &str = "berth-pod.shape";
 /// Label of a volume in the pod that only refers to a volume of the endpoint.
 const EXTERNAL_LABEL: &str = "berth-pod.external";
-const COMPOSE_LABEL: &str = "com.docker.compose.project";
 
 struct Pod {
     name: String,
@@ -38,7 +38,8 @@ struct Pod {
 /// Returns the names of the endpoint's projects that run in pods.
 pub fn projects() -> Result<BTreeSet<String>> {
     let volumes = labelled("/volumes", PROJECT_LABEL)?;
-    let project = |volume: &Value| volume["Labels"][PROJECT_LABEL].as_str().map(str::to_owned);
+    let project =
+        |volume: &Value| Some(volume["Name"].as_str()?.strip_suffix("-pod-data")?.to_owned());
     Ok(volumes.iter().filter_map(project).collect())
 }
 
@@ -54,10 +55,15 @@ pub fn start(mut line: CommandLine, project: &Project) -> Result<()> {
         );
     }
     warnings.iter().for_each(|warning| progress::line(&format!("warning: {warning}")));
-    let pod = Pod::find(&project.name)?;
+    let (pod, kept) = (Pod::find(&project.name)?, pod_volumes::on_endpoint(&all)?);
     if pod.must_create(&line, &mut shape.clone(), &all)? {
         pod.check_creatable(&shape)?;
     }
+    if !line.keep_path {
+        pod_volumes::check_current(&all, &kept)?;
+    }
+    shape.volume_labels = pod_volumes::labels_of_pod(&all, &kept);
+    shape.volumes.extend(kept);
     let mut outside = Sources::of(project, &line, is_pods_own)?;
     leftovers::reset_deleted(project, &outside.writable)?;
     // The containers of a stopped pod cannot be asked what they write.
@@ -87,7 +93,7 @@ pub fn start(mut line: CommandLine, project: &Project) -> Result<()> {
         }
     }
     let relay = Relay::start(&pod.name)?;
-    shape.volumes.iter().try_for_each(|name| pod.declare_external(&relay, name))?;
+    shape.volumes.iter().try_for_each(|name| pod.declare_external(&relay, name, &all))?;
     images::copy(&relay, &images)?;
     docker::exec(relay.docker().args(line.arguments()))
 }
@@ -113,8 +119,18 @@ pub fn run(line: &CommandLine, name: &str, project: Option<&Project>) -> Result<
         return docker::exec(relay.docker().args(line.arguments()));
     }
     wait_for(relay.docker().args(line.arguments()))?;
+    let project = project.filter(|_| line.removes_volumes());
+    let mut removed = project.map(pod_volumes::on_endpoint).transpose()?.unwrap_or_default();
+    if !removed.is_empty() {
+        let left = relay.run(["volume", "ls", "--quiet"])?;
+        removed.retain(|name| !left.lines().any(|it| it == name));
+    }
     pod.remove_if_empty(line.removes_volumes())?;
-    if let Some(project) = project.filter(|_| line.removes_volumes()) {
+    for name in &removed {
+        docker::run(["volume", "rm", "--force", name])
+            .with_context(|| format!("volume {name} keeps its data"))?;
+    }
+    if let Some(project) = project {
         leftovers::report(project, line);
     }
     Ok(())
@@ -175,22 +191,12 @@ impl Pod {
     }
 
     /// Gives the engine a volume that refers to the endpoint's volume `name`.
-    fn declare_external(&self, relay: &Relay, name: &str) -> Result<()> {
+    fn declare_external(&self, relay: &Relay, name: &str, project: &Project) -> Result<()> {
         let (label, device) =
             (format!("--label={EXTERNAL_LABEL}"), format!("device={EXTERNAL_VOLUMES}/{name}"));
-        relay.run([
-            "volume",
-            "create",
-            &label,
-            "-o",
-            "type=none",
-            "-o",
-            "o=bind",
-            "-o",
-            &device,
-            "--",
-            name,
-        ])?;
+        let create = ["volume", "create", &label, "-o", "type=none", "-o", "o=bind", "-o", &device];
+        let own = pod_volumes::labels_of(project, name);
+        relay.run(create.into_iter().chain(own.iter().map(String::as_str)).chain(["--", name]))?;
         // The engine keeps an existing volume of that name.
         let labels = relay.run(["volume", "inspect", "--format={{json .Labels}}", "--", name])?;
         ensure!(
@@ -202,24 +208,14 @@ impl Pod {
         Ok(())
     }
 
-    /// Refuses a project that still has containers outside the pod, and warns about its volumes there.
+    /// Refuses a project that still has containers outside the pod.
     fn check_first_use(&self) -> Result<()> {
-        let label = format!("{COMPOSE_LABEL}={}", self.project);
+        let label = format!("{COMPOSE_PROJECT_LABEL}={}", self.project);
         ensure!(
             labelled("/containers/json", &label)?.is_empty(),
             "project {} has containers outside a pod; remove them with `docker compose down` first",
             self.project
         );
-        let volumes = labelled("/volumes", &label)?;
-        let names: Vec<String> =
-            volumes.iter().filter_map(|it| it["Name"].as_str()).map(str::to_owned).collect();
-        if !names.is_empty() && !projects()?.contains(&self.project) {
-            progress::line(&format!(
-                "warning: a pod has its own volumes, which start empty; to use these volumes of the \
-                 endpoint instead, declare them with `external: true` and their name:{}",
-                files::format_path_list(&names)
-            ));
-        }
         Ok(())
     }
 
@@ -230,7 +226,8 @@ impl Pod {
         let is_new = docker::run(["volume", "inspect", &volume]).is_err();
         ensure!(
             is_new || !is_unlabelled(),
-            "there is a volume {volume} already; remove it, or rename the project"
+            "there is a volume {volume} already; if it has this pod's data, run `berth volume label {volume} {PROJECT_LABEL}={}`, or else rename the project",
+            self.project
         );
         let (cpus, memory) = (shape.cpus, units::bytes(shape.memory));
         progress::line(&format!("creating pod {name} (CPUs: {cpus}, memory: {memory})"));
@@ -263,7 +260,13 @@ impl Pod {
         let (name, label) = (&self.name, format!("--label={PROJECT_LABEL}={}", self.project));
         if is_new {
             let capacity = format!("--opt=Capacity={}", shape.capacity.as_deref().unwrap_or("8GB"));
-            docker::run(["volume", "create", &label, &capacity, &engine::volume_of(name)])?;
+            let (volume, labels) =
+                (engine::volume_of(name), shape.volume_labels.iter().map(String::as_str));
+            docker::run(["volume", "create"].into_iter().chain(labels).chain([
+                label.as_str(),
+                &capacity,
+                &volume,
+            ]))?;
         }
         // A network of its own keeps other containers from the pod's unpublished ports.
         if let Err(error) = docker::run(["network", "create", &label, name]) {
@@ -283,6 +286,7 @@ impl Pod {
         ];
         if !shape.mounts.is_empty() {
             options.push(format!("--label={DIRECTORY_LABEL}={}", shape.directory));
+            options.push(format!("--env=PROJECT_DIRECTORY={}", shape.directory));
             ensure_pushed(&shape.directory)?;
         }
         options.extend(shape.ports.iter().map(|ports| format!("--publish={ports}")));
@@ -388,7 +392,7 @@ fn remove_unused(directory: &str) -> Result<()> {
 }
 
 /// Lists the containers or volumes with a label.
-fn labelled(route: &str, label: &str) -> Result<Vec<Value>> {
+pub fn labelled(route: &str, label: &str) -> Result<Vec<Value>> {
     let filters = json!({"label": [label]}).to_string();
     let all = (route != "/volumes").then_some(("all", "1"));
     let query: Vec<_> = [("filters", filters.as_str())].into_iter().chain(all).collect();

@@ -4,9 +4,11 @@
 //! Compose itself parses the project, with `docker compose config`.
 
 mod command_line;
+mod former_path;
 mod images;
 mod in_pod;
 mod leftovers;
+mod pod_volumes;
 mod project;
 mod shape;
 mod sources;
@@ -37,15 +39,29 @@ pub struct Arguments {
     /// the pod without this flag.
     #[arg(long)]
     pod: bool,
+    /// Copy the project's volumes out of its pod, and run each service in its own VM again.
+    #[arg(long)]
+    leave_pod: bool,
+    /// Start although the project has newer data under another directory or name.
+    #[arg(long)]
+    keep_path: bool,
     /// Arguments of `docker compose`.
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     arguments: Vec<String>,
 }
 
-pub fn run(Arguments { push_outside, pod, arguments }: Arguments) -> Result<()> {
+pub fn run(
+    Arguments { push_outside, pod, leave_pod, keep_path, arguments }: Arguments,
+) -> Result<()> {
     let mut line = CommandLine::parse(arguments);
     line.push_outside |= push_outside;
     line.pod |= pod;
+    line.leave_pod |= leave_pod;
+    line.keep_path |= keep_path;
+    ensure!(
+        !line.leave_pod || line.starts_containers() && !line.is_dry_run(),
+        "--leave-pod needs a command that starts containers, such as up"
+    );
     if line.needs_no_containers() {
         return on_endpoint(&line);
     }
@@ -55,7 +71,27 @@ pub fn run(Arguments { push_outside, pod, arguments }: Arguments) -> Result<()> 
             "a Compose file on stdin can be read only once; save it to a file"
         );
         let project = Project::read(&line)?;
-        if line.pod || project.asks_for_pod()? || in_pod::projects()?.contains(&project.name) {
+        let written = sources::mounted(&project, Some(&line))?
+            .into_iter()
+            .filter(|(_, used)| used.is_written);
+        match former_path::check(&project, &line, &written.map(|(path, _)| path).collect()) {
+            // Nothing starts yet, and a restore into the new directories may follow.
+            Err(why) if line.command == "create" => {
+                berth_cli_base::progress::line(&format!("warning: {why:#}"))
+            }
+            checked => checked?,
+        }
+        let (wants_pod, has_pod) =
+            (line.pod || project.asks_for_pod()?, in_pod::projects()?.contains(&project.name));
+        if line.leave_pod {
+            ensure!(!wants_pod, "--leave-pod contradicts --pod and x-berth.pod; remove those");
+            has_pod.then(|| pod_volumes::leave(&project, &line)).transpose()?;
+        } else if wants_pod || has_pod {
+            ensure!(
+                wants_pod || project.model["x-berth"]["pod"].is_null(),
+                "x-berth.pod is false, but the project's data is in its pod. To bring it out, run:\n  \
+                 berth compose down && berth compose --leave-pod up -d"
+            );
             return in_pod::start(line, &project);
         }
         let sources = Sources::of(&project, &line, sources::is_unpushable)?;

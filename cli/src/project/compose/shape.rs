@@ -49,6 +49,9 @@ pub struct Shape {
     pub is_sized: bool,
     /// The size of a new volume, if it is chosen.
     pub capacity: Option<String>,
+    /// The options that label a new volume.
+    #[serde(skip)]
+    pub volume_labels: Vec<String>,
     pub ports: BTreeSet<String>,
     /// The addresses, ports and protocols that the engine binds to one address only.
     pub bound: BTreeSet<(Ipv4Addr, String, String)>,

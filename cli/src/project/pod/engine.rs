@@ -29,9 +29,17 @@ exec $dockerd --host=tcp://0.0.0.0:2376 --tlsverify \
 /// Starts the engine, and then the containers that ran when the pod stopped or failed, as HA does
 /// for container VMs. The containers of `compose run` are left out. Several rounds let a container follow the container whose namespace it joins.
 ///
+/// After a restore into another directory, those containers mount the former one, so it becomes a link.
 /// With `overlay2`, an image has the same ID as on the endpoint.
 const FOR_PROJECT: &str = r#"
 set +e
+directories=/var/lib/docker/berth-directories
+if [ -n "$PROJECT_DIRECTORY" ]; then
+  grep -qsxF "$PROJECT_DIRECTORY" $directories || echo "$PROJECT_DIRECTORY" >>$directories
+  while read -r old; do
+    [ -e "$old" ] || { mkdir -p "${old%/*}/" && ln -s "$PROJECT_DIRECTORY" "$old"; }
+  done <$directories
+fi
 list=/var/lib/docker/berth-running
 record() {
   for file in $(grep -ls '"State":{"Running":true' /var/lib/docker/containers/*/config.v2.json); do

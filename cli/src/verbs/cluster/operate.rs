@@ -4,6 +4,7 @@ use super::incident;
 use crate::verbs::connection::Connection;
 use crate::verbs::placement::demand::parse_label;
 use crate::verbs::rejection::with_host_reasons;
+use crate::verbs::volume::recover;
 use crate::verbs::{drain, get, mobility, output, selector};
 use anyhow::{Context, Result};
 use berth_client::view::PreviewRequest;
@@ -200,6 +201,7 @@ pub enum DatastoreVerb {
         connection: Connection,
     },
     Drain(drain::Arguments),
+    Recover(recover::Arguments),
     /// Remove a datastore that is permanently gone.
     ///
     /// No host may reach the datastore, and nothing may be placed on it.
@@ -323,6 +325,7 @@ pub async fn datastore(verb: DatastoreVerb) -> Result<()> {
     let (datastore, off, connection) = match verb {
         DatastoreVerb::Maintenance { datastore, off, connection } => (datastore, off, connection),
         DatastoreVerb::Add(arguments) => return crate::setup::datastore::run(arguments).await,
+        DatastoreVerb::Recover(arguments) => return recover::run(arguments).await,
         DatastoreVerb::Drain(arguments) => return drain::run(arguments).await,
         DatastoreVerb::Forget { datastore, connection } => {
             with_host_reasons(connection.client()?.forget_datastore(&datastore, &OPTIONS).await)

@@ -1,14 +1,18 @@
 //! Volume jobs: snapshot, backup, restore, verify and move. A command starts a job, a host runs it,
 //! and the command waits for the result.
 
+use super::data::{self, Data};
+use crate::project::local;
 use crate::verbs::connection::Connection;
 use crate::verbs::get;
 use crate::verbs::output::{self, Format};
 use crate::verbs::polling::retry_unavailable;
 use crate::verbs::rejection::with_host_reasons;
 use anyhow::{Context, Result, anyhow, bail};
-use berth_client::view::{JobStateView, VolumeJobRequest, VolumeView};
+use berth_client::view::{DataJob, JobStateView, RestoreOptions, VolumeJobRequest, VolumeView};
 use berth_client::{Client, WriteOptions};
+use berth_model::files::FILES_VOLUME;
+use std::path::PathBuf;
 use std::time::Duration;
 
 /// Initial interval for polling a job. The interval doubles up to `INTERVAL_MAX`, because a
@@ -22,15 +26,15 @@ const OPTIONS: WriteOptions = WriteOptions::NONE;
 // volume`.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Verb {
-    /// Create or delete a snapshot of a volume.
+    /// Create or delete a snapshot of a volume, directory or project.
     ///
     /// The snapshot is stored in the volume's own disk.
     #[command(after_help = "Examples:\n  \
         berth volume snapshot data before-upgrade\n  \
         berth volume snapshot data before-upgrade --drop")]
     Snapshot {
-        /// Name or ID of the volume.
-        volume: String,
+        #[command(flatten)]
+        data: Data,
         /// Name of the snapshot [default: manual- followed by the time].
         name: Option<String>,
         /// Delete the named snapshot.
@@ -39,48 +43,38 @@ pub enum Verb {
         #[command(flatten)]
         how: JobArguments,
     },
-    /// Back up a volume to a backup store.
+    /// Back up a volume, directory, project or endpoint.
     #[command(after_help = "Examples:\n  \
-        berth volume backup data --to vault")]
+        berth volume backup project:shop --to vault\n  \
+        berth volume backup ./data --to vault")]
     Backup {
-        /// Name or ID of the volume.
-        volume: String,
+        #[command(flatten)]
+        data: Data,
         /// Backup store, from `backup_stores` in the node configuration.
         #[arg(long, value_name = "STORE")]
         to: String,
         #[command(flatten)]
         how: JobArguments,
     },
-    /// Restore a volume from a snapshot or a backup.
+    /// Restore a volume, directory, project or endpoint from snapshots or backups.
     ///
-    /// The volume must not be attached to a container.
+    /// Its containers must be stopped. Missing volumes are created.
     #[command(after_help = "Examples:\n  \
+        berth volume restore project:shop --from vault --into .\n  \
         berth volume restore data --snapshot before-upgrade\n  \
         berth volume restore data --from vault data/BACKUP")]
     Restore {
-        /// Name or ID of the volume.
-        volume: String,
-        /// Snapshot of this volume to revert to.
-        #[arg(
-            long,
-            value_name = "NAME",
-            required_unless_present = "from",
-            conflicts_with = "from"
-        )]
-        snapshot: Option<String>,
-        /// Backup store that contains the backup.
-        #[arg(long, value_name = "STORE", requires = "backup")]
-        from: Option<String>,
-        /// Backup of any volume of the endpoint, as volume/name from `berth volume backups`.
-        #[arg(requires = "from")]
-        backup: Option<String>,
+        #[command(flatten)]
+        data: Data,
+        #[command(flatten)]
+        source: Source,
         #[command(flatten)]
         how: JobArguments,
     },
     /// Read a backup and verify its checksums.
     Verify {
-        /// Name or ID of any volume of the endpoint that owns the backup.
-        volume: String,
+        #[command(flatten)]
+        data: Data,
         /// Backup store that contains the backup.
         #[arg(long, value_name = "STORE")]
         from: String,
@@ -93,8 +87,8 @@ pub enum Verb {
     ///
     /// Data that other backups depend on is kept.
     DropBackup {
-        /// Name or ID of any volume of the endpoint that owns the backup.
-        volume: String,
+        #[command(flatten)]
+        data: Data,
         /// Backup store that contains the backup.
         #[arg(long, value_name = "STORE")]
         from: String,
@@ -125,15 +119,43 @@ pub enum Verb {
     },
     /// List the backups of an endpoint's volumes.
     Backups {
-        /// Endpoint that owns the volumes.
+        /// Endpoint that owns the volumes [default: your own, the only one, or `default`].
         #[arg(long)]
-        endpoint: String,
+        endpoint: Option<String>,
+        /// List the backups of this endpoint of any cell instead, by name or ID.
+        #[arg(long, value_name = "ENDPOINT")]
+        source: Option<String>,
         /// Backup store to list.
         #[arg(long, value_name = "STORE")]
         from: String,
         #[command(flatten)]
         connection: Connection,
     },
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct Source {
+    /// Snapshot to revert to.
+    #[arg(long, value_name = "NAME", required_unless_present = "from", conflicts_with_all = ["from", "backup", "into", "source", "partial", "dry_run"])]
+    snapshot: Option<String>,
+    /// Backup store that contains the backups.
+    #[arg(long, value_name = "STORE")]
+    from: Option<String>,
+    /// A backup's name from `berth volume backups`. As volume/name, it may be the backup of another
+    /// volume [default: the newest].
+    backup: Option<String>,
+    /// New path of the directory, or of the project's directory.
+    #[arg(long, value_name = "DIRECTORY")]
+    into: Option<PathBuf>,
+    /// Name or ID of the endpoint that took the backups, in any cell.
+    #[arg(long, value_name = "ENDPOINT")]
+    source: Option<String>,
+    /// Restore the rest if a chunk is damaged or a volume has no backup.
+    #[arg(long)]
+    partial: bool,
+    /// Show the chosen backups, and change nothing.
+    #[arg(long)]
+    dry_run: bool,
 }
 
 /// Arguments common to all volume jobs.
@@ -148,49 +170,93 @@ pub struct JobArguments {
 
 pub async fn run(verb: Verb) -> Result<()> {
     let (volume, request, how) = match verb {
-        Verb::Snapshot { volume, name: Some(name), drop: true, how } => {
-            (volume, VolumeJobRequest::DropSnapshot { name }, how)
+        Verb::Snapshot { data, name: Some(name), drop: true, how } => {
+            return on_data(&data, DataJob::DropSnapshot { name }, &how).await;
         }
-        Verb::Snapshot { volume, name, drop: _, how } => {
-            (volume, VolumeJobRequest::Snapshot { name }, how)
+        Verb::Snapshot { data, name, drop: _, how } => {
+            return on_data(&data, DataJob::Snapshot { name }, &how).await;
         }
-        Verb::Backup { volume, to: store, how } => {
-            (volume, VolumeJobRequest::BackUp { store }, how)
+        Verb::Backup { data, to: store, how } => {
+            return on_data(&data, DataJob::BackUp { store }, &how).await;
         }
-        Verb::Restore { volume, snapshot, from, backup, how } => {
-            (volume, restore_request(snapshot, from, backup)?, how)
-        }
-        Verb::Verify { volume, from: store, backup, how } => {
-            (volume, VolumeJobRequest::Verify { store, backup }, how)
-        }
-        Verb::DropBackup { volume, from: store, backup, how } => {
-            (volume, VolumeJobRequest::DropBackup { store, backup }, how)
-        }
+        Verb::Restore { data, source, how } => return on_data(&data, source.job()?, &how).await,
+        Verb::Verify { data, from: store, backup, how } => (
+            data.any_volume(&how.connection.client()?, &backup).await?,
+            VolumeJobRequest::Verify { store, backup },
+            how,
+        ),
+        Verb::DropBackup { data, from: store, backup, how } => (
+            data.any_volume(&how.connection.client()?, &backup).await?,
+            VolumeJobRequest::DropBackup { store, backup },
+            how,
+        ),
         Verb::Move { volume, to: datastore, how } => {
             (volume, VolumeJobRequest::Move { datastore }, how)
         }
         Verb::Cancel { volume, connection } => return cancel(&volume, &connection).await,
-        Verb::Backups { endpoint, from, connection } => {
-            let list = connection.client()?.backups(&endpoint, &from).await;
-            let list = with_host_reasons(list)
-                .with_context(|| format!("cannot list the backups in {from}"))?;
-            return get::print_all(&get::BACKUPS, list.items, connection.output);
+        Verb::Backups { endpoint, source, from, connection } => {
+            return data::backups(endpoint, &from, source.as_deref(), &connection).await;
         }
     };
     start_job(&volume, &request, &how).await
 }
 
-/// Builds the request for `berth volume restore`: a revert to a snapshot, or a restore from a
-/// backup.
-fn restore_request(
-    snapshot: Option<String>,
-    from: Option<String>,
-    backup: Option<String>,
-) -> Result<VolumeJobRequest> {
-    match (snapshot, from, backup) {
-        (Some(snapshot), None, None) => Ok(VolumeJobRequest::Revert { snapshot }),
-        (None, Some(store), Some(backup)) => Ok(VolumeJobRequest::Restore { store, backup }),
-        (_, _, _) => bail!("pass either --snapshot, or --from and a backup"),
+impl Source {
+    fn job(self) -> Result<DataJob> {
+        let Some(store) = self.from else {
+            return Ok(DataJob::Revert { snapshot: self.snapshot.unwrap_or_default() });
+        };
+        let mut options = RestoreOptions::default();
+        (options.backup, options.source, options.partial, options.dry_run) =
+            (self.backup, self.source, self.partial, self.dry_run);
+        options.into = self.into.as_deref().map(local::absolute).transpose()?;
+        Ok(DataJob::Restore { store, options })
+    }
+}
+
+/// A job on one existing volume prints that volume, and also works in a cell that is not upgraded.
+async fn on_data(data: &Data, job: DataJob, how: &JobArguments) -> Result<()> {
+    let client = how.connection.client()?;
+    if let Some((volume, request)) = data.volume(&client).await?.zip(volume_request(job.clone()))
+        && !restores_several_disks(&client, data, &volume, job.clone()).await
+    {
+        return start_job(&volume, &request, how).await;
+    }
+    data::finish(&client, data.start(&client, job).await?, !how.detach, how.connection.output).await
+}
+
+/// A restore of all pushed files includes the file disks that would hide some.
+async fn restores_several_disks(
+    client: &Client,
+    data: &Data,
+    volume: &str,
+    mut job: DataJob,
+) -> bool {
+    let DataJob::Restore { options, .. } = &mut job else { return false };
+    options.dry_run = true;
+    if volume.contains(FILES_VOLUME)
+        && let Ok(plan) = data.start(client, job).await
+    {
+        if plan.jobs.len() > 1 {
+            return true;
+        }
+        data::print_warnings(&plan);
+    }
+    false
+}
+
+fn volume_request(job: DataJob) -> Option<VolumeJobRequest> {
+    match job {
+        DataJob::Snapshot { name } => Some(VolumeJobRequest::Snapshot { name }),
+        DataJob::DropSnapshot { name } => Some(VolumeJobRequest::DropSnapshot { name }),
+        DataJob::BackUp { store } => Some(VolumeJobRequest::BackUp { store }),
+        DataJob::Revert { snapshot } => Some(VolumeJobRequest::Revert { snapshot }),
+        DataJob::Restore { store, mut options } => {
+            let backup = options.backup.take().filter(|it| it.contains('/'))?;
+            (options == RestoreOptions::default())
+                .then_some(VolumeJobRequest::Restore { store, backup })
+        }
+        DataJob::Resize { .. } => None,
     }
 }
 
@@ -293,9 +359,7 @@ mod tests {
     #[test]
     fn restore_requires_either_snapshot_or_backup() {
         let request_for = |line: &str| match parse(line) {
-            Some(Verb::Restore { snapshot, from, backup, .. }) => {
-                restore_request(snapshot, from, backup).ok()
-            }
+            Some(Verb::Restore { source, .. }) => volume_request(source.job().unwrap()),
             Some(_) | None => None,
         };
         let text = str::to_owned;
@@ -306,7 +370,7 @@ mod tests {
         for line in [
             "restore data",
             "restore data data/a",
-            "restore data --from vault",
+            "restore data --snapshot before --dry-run",
             "restore data --snapshot before --from vault data/a",
             "restore data --snapshot before data/a",
         ] {

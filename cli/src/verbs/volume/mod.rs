@@ -1,8 +1,10 @@
 //! `berth volume` and `berth volume-store`: manage volumes, their jobs and schedules, and the
 //! stores for new volumes.
 
+mod data;
 pub mod jobs;
 mod labels;
+pub mod recover;
 pub mod replaced;
 mod schedules;
 pub mod stores;
@@ -20,12 +22,20 @@ use berth_client::view::{VolumeAdoption, VolumeChange};
 /// `berth get volumes` lists volumes. Use `docker volume` to create and remove them.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Verb {
-    /// Grow a volume, even while it is mounted.
+    /// List an endpoint's data, with its schedules and newest backups.
+    Coverage {
+        /// Endpoint that owns the data [default: your own, the only one, or `default`].
+        #[arg(long)]
+        endpoint: Option<String>,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// Grow a volume, or the disks of a directory or project, even while mounted.
     #[command(after_help = "Examples:\n  \
         berth volume resize data 20GiB")]
     Resize {
-        /// Name or ID of the volume.
-        volume: String,
+        #[command(flatten)]
+        data: data::Data,
         /// New total size, such as 20GiB.
         #[arg(value_parser = parse_bytes)]
         size: u64,
@@ -81,7 +91,11 @@ const OPTIONS: WriteOptions = WriteOptions::NONE;
 
 pub async fn run(verb: Verb) -> Result<()> {
     match verb {
-        Verb::Resize { volume, size, connection } => {
+        Verb::Coverage { endpoint, connection } => data::coverage(endpoint, &connection).await,
+        Verb::Resize { data, size, connection } => {
+            let Some(volume) = data.volume(&connection.client()?).await? else {
+                return data::resize(&data, size, &connection).await;
+            };
             let change = VolumeChange { size_bytes: Some(size), labels: None };
             let response = connection.client()?.patch_volume(&volume, &change, &OPTIONS).await;
             let view = with_host_reasons(response)

@@ -15,6 +15,7 @@
 //! completes the operation.
 
 mod copies;
+mod moving;
 mod overwrite;
 mod push;
 mod staging;
@@ -27,6 +28,7 @@ use super::unpack::{UnpackOptions, unpack};
 use crate::error::{AgentError, ErrorContext as _};
 use crate::{root, volumes};
 use berth_model::files::{FilesOperation, StoreRequest};
+pub use moving::rebase;
 use serde::Serialize;
 use std::io::{BufWriter, Read, Write};
 use std::path::Path;
@@ -85,6 +87,7 @@ fn serve(
             let named = |path: &String| Some((store.locate(path)?, path.as_bytes()[1..].to_vec()));
             super::pack::pack_all(paths.iter().rev().filter_map(named).collect(), &mut out)?;
         }
+        StoreRequest::Move { from, to } => moving::rename(store, &from, &to)?,
         StoreRequest::Remove { paths, force } => store.remove(&paths, force)?,
         StoreRequest::Unpack { subpath, is_files_volume, keep_kinds } => {
             let entering = || format!("cannot access path {subpath} of the volume");

@@ -348,3 +348,53 @@ fn watchers_get_events_and_files_stay_pushed() {
     assert_eq!(volume.time("/app/a"), TIME);
     assert!(volume.states().iter().all(|(_, state)| *state == FileState::Pushed));
 }
+
+#[test]
+fn moved_files_keep_their_records_and_replace_no_file() {
+    let volume = Volume::new();
+    volume.push(&[("/app/old/a", "a"), ("/app/taken/b", "b")], PushPlan::default());
+    assert!(moving::rename(&volume.store, "/app/old", "/app/taken").is_err());
+    assert!(moving::rename(&volume.store, "/app/old/a", "/app/taken/b").is_err());
+    for _ in 0..2 {
+        moving::rename(&volume.store, "/app/old", "/new").unwrap();
+    }
+    assert_eq!([volume.text("/new/a"), volume.text("/app/taken/b")], ["a", "b"]);
+    assert_eq!(
+        Vec::from_iter(volume.store.index().unwrap().into_keys()),
+        ["/app/taken/b", "/new/a"]
+    );
+    assert_eq!(Vec::from_iter(volume.store.roots().unwrap()), ["/app", "/new"]);
+}
+
+#[test]
+fn restored_file_disk_keeps_only_its_directory_and_follows_later_moves() {
+    let volume = Volume::new();
+    volume.push(&[("/app/data/a", "a"), ("/app/other", "b")], PushPlan::default());
+    for (directory, former) in
+        [("/b/data", "/app/data"), ("/b/data", "/app/data"), ("/d", "/never-mounted")]
+    {
+        rebase(volume.directory.path(), directory, &[former.into()]).unwrap();
+        assert_eq!(volume.text(&format!("{directory}/a")), "a");
+        assert_eq!(Vec::from_iter(volume.store.roots().unwrap()), [directory]);
+        assert!(!volume.file("/app/other").exists());
+    }
+}
+
+#[test]
+fn file_disk_without_its_former_directory_loses_nothing() {
+    let volume = Volume::new();
+    volume.push(&[("/app/a", "a")], PushPlan::default());
+    rebase(volume.directory.path(), "/app", &["/elsewhere".into()]).unwrap();
+    assert_eq!(volume.text("/app/a"), "a");
+}
+
+#[test]
+fn file_disk_from_before_several_moves_gets_the_right_directory() {
+    let volume = Volume::new();
+    volume.push(&[("/app/data/a", "a"), ("/app/b", "b")], PushPlan::default());
+    rebase(volume.directory.path(), "/old", &["/app".into(), "/between".into()]).unwrap();
+    assert_eq!(volume.text("/old/b"), "b");
+    rebase(volume.directory.path(), "/new/data", &["/old/data".into(), "/new/data".into()])
+        .unwrap();
+    assert_eq!(volume.text("/new/data/a"), "a");
+}

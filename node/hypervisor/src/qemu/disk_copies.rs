@@ -67,26 +67,6 @@ pub async fn keep_only_snapshots(image_tool: &Path, copy: &Path) -> Result<(), L
     Ok(())
 }
 
-/// Gives `copy`, a copy of a volume's disk, the size and contents of `raw`. Its snapshots remain.
-pub async fn overwrite_from_raw(
-    image_tool: &Path,
-    raw: &Path,
-    copy: &Path,
-) -> Result<(), LaunchError> {
-    keep_only_snapshots(image_tool, copy).await?;
-    let size =
-        tokio::fs::metadata(raw).await.map_err(LaunchError::io("read", raw))?.len().to_string();
-    let (source, target) = (raw.to_string_lossy(), volumes::without_backing_file(copy, true));
-    let resize = ["resize", "-q", "--shrink", &target, &size];
-    let convert =
-        ["convert", "-q", "-n", "--target-is-zero", "-f", "raw", "-O", "qcow2", &source, &target];
-    for arguments in [&resize[..], &convert[..]] {
-        let done = program::output(image_tool, "qemu-utils", arguments).await;
-        done.map_err(|error| delta::detect_datastore_full(error, copy))?;
-    }
-    Ok(())
-}
-
 /// Returns the number of snapshots.
 fn clear_active_tables(path: &Path) -> io::Result<u64> {
     qcow2::header(path)?;

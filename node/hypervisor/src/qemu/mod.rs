@@ -41,6 +41,7 @@ pub mod confinement;
 mod delta;
 mod direct_io;
 mod disk_copies;
+mod disk_writer;
 mod host_cpu;
 pub(crate) mod jail;
 mod kernel_image;
@@ -66,7 +67,7 @@ mod tsc;
 mod vhost;
 mod volumes;
 
-pub use disk_copies::overwrite_from_raw;
+pub use disk_writer::DiskWriter;
 pub use host_cpu::kvm_protections;
 pub use jail::check as check_jail;
 pub use nfs::check_writes;

@@ -1,12 +1,12 @@
-//! A minimal NBD client that reads a disk exported by QEMU over a socket.
+//! A minimal NBD client that reads or writes a disk exported by QEMU over a socket.
 //!
-//! It supports fixed newstyle negotiation, structured replies and at most one metadata context, a
-//! dirty bitmap. See <https://github.com/NetworkBlockDevice/nbd/blob/master/doc/proto.md>.
+//! It supports fixed newstyle negotiation, structured replies and one metadata context: a dirty
+//! bitmap, or else the allocation. See <https://github.com/NetworkBlockDevice/nbd/blob/master/doc/proto.md>.
 //!
 //! The server is untrusted, because a guest may have compromised QEMU. Memory use is bounded by the
 //! size of the request, so a malicious reply can at worst yield wrong disk data.
 
-use super::super::disk::{DiskExport, PIECE, all_chunks, chunk_range, non_zero};
+use super::super::disk::{DiskExport, Extents, PIECE, chunk_range};
 use berth_model::Bytes;
 use std::io;
 use std::ops::Range;
@@ -18,6 +18,7 @@ const CLIENT_FLAGS: u32 = 3;
 const OPTION_REPLY: u64 = 0x0003_e889_0455_65a9;
 const REQUEST: u32 = 0x2560_9513;
 const CHUNK: u32 = 0x668e_33ef;
+const SIMPLE_REPLY: u32 = 0x6744_6698;
 
 const GO: u32 = 7;
 const STRUCTURED_REPLIES: u32 = 8;
@@ -32,6 +33,8 @@ const INFO_EXPORT: [u8; 2] = [0, 0];
 const REPLY_MAX: u32 = 4096;
 
 const READ: u16 = 0;
+const WRITE: u16 = 1;
+const FLUSH: u16 = 3;
 const BLOCK_STATUS: u16 = 7;
 
 const REPLY_FLAG_DONE: u16 = 1;
@@ -39,17 +42,19 @@ const REPLY_TYPE_NONE: u16 = 0;
 const DATA: u16 = 1;
 const HOLE: u16 = 2;
 const EXTENTS: u16 = 5;
+const ERROR: u16 = 1 << 15;
 const DIRTY: u32 = 1;
+const READS_AS_ZEROS: u32 = 2;
 /// Maximum number of bytes covered by one block status request.
-const STATUS_MAX: u64 = 1 << 31;
+const STATUS_MAX: u64 = (1 << 32) - PIECE;
 
 /// A connection to an exported disk.
 #[derive(Debug)]
 pub struct NbdClient<S> {
     stream: BufReader<S>,
     size: Bytes,
-    /// Metadata context id of the dirty bitmap, if one was requested.
-    context: Option<u32>,
+    context: u32,
+    has_bitmap: bool,
     requests: u64,
 }
 
@@ -64,7 +69,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> NbdClient<S> {
     /// Negotiates access to `export`. `bitmap` names the dirty bitmap that reports changed ranges.
     pub async fn open(stream: S, export: &str, bitmap: Option<&str>) -> io::Result<NbdClient<S>> {
         let stream = BufReader::new(stream);
-        let mut client = NbdClient { stream, size: Bytes(0), context: None, requests: 0 };
+        let mut client = NbdClient {
+            stream,
+            size: Bytes(0),
+            context: 0,
+            has_bitmap: bitmap.is_some(),
+            requests: 0,
+        };
         let mut greeting = [0; 18];
         client.stream.read_exact(&mut greeting).await?;
         if greeting[..16] != GREETING {
@@ -76,15 +87,43 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> NbdClient<S> {
             return Err(invalid_reply("structured reply negotiation"));
         }
         let name = [&length(export.len())?[..], export.as_bytes()].concat();
-        if let Some(bitmap) = bitmap {
-            let query = format!("qemu:dirty-bitmap:{bitmap}");
-            let queries = [&[0, 0, 0, 1][..], &length(query.len())?, query.as_bytes()].concat();
-            client.option(SET_CONTEXT, &[&name[..], &queries].concat()).await?;
-            client.context = Some(client.context(&query).await?);
-        }
+        let query =
+            bitmap.map_or("base:allocation".to_owned(), |it| format!("qemu:dirty-bitmap:{it}"));
+        let queries = [&[0, 0, 0, 1][..], &length(query.len())?, query.as_bytes()].concat();
+        client.option(SET_CONTEXT, &[&name[..], &queries].concat()).await?;
+        client.context = client.context(&query).await?;
         client.option(GO, &[&name[..], &[0, 0]].concat()).await?;
         client.size = client.export_size().await?;
         Ok(client)
+    }
+
+    pub async fn write(&mut self, offset: u64, data: &[u8]) -> io::Result<()> {
+        self.request(WRITE, &(offset..offset + data.len() as u64)).await?;
+        self.stream.write_all(data).await?;
+        self.completion().await
+    }
+
+    pub async fn flush(&mut self) -> io::Result<()> {
+        self.request(FLUSH, &(0..0)).await?;
+        self.completion().await
+    }
+
+    /// Reads a reply without data. NBD's error numbers are those of Linux.
+    async fn completion(&mut self) -> io::Result<()> {
+        let (magic, status) = (self.stream.read_u32().await?, self.stream.read_i32().await?);
+        if self.stream.read_u64().await? != self.requests {
+            return Err(invalid_reply("reply header"));
+        }
+        let error = match magic {
+            SIMPLE_REPLY => status,
+            CHUNK if status & i32::from(ERROR) != 0 => {
+                self.stream.read_u32().await?;
+                self.stream.read_i32().await?.max(1)
+            }
+            CHUNK if self.stream.read_u32().await? == 0 => 0,
+            _ => return Err(invalid_reply("reply header")),
+        };
+        if error == 0 { Ok(()) } else { Err(io::Error::from_raw_os_error(error)) }
     }
 
     async fn option(&mut self, option: u32, data: &[u8]) -> io::Result<()> {
@@ -158,19 +197,23 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> NbdClient<S> {
         Ok(Chunk { last: flags & REPLY_FLAG_DONE != 0, kind, length })
     }
 
-    /// Reads the reply to a read request into `buffer`, which must be zeroed and corresponds to
-    /// disk offset `start`.
-    async fn fill(&mut self, start: u64, buffer: &mut [u8]) -> io::Result<()> {
+    /// Reads the reply to a read request for `range`.
+    async fn data(&mut self, range: &Range<u64>) -> io::Result<Extents> {
+        let (mut extents, mut left) = (Extents::default(), range.end - range.start);
         loop {
             let chunk = self.chunk().await?;
             match (chunk.kind, chunk.length) {
                 (REPLY_TYPE_NONE, 0) => {}
                 (DATA, 8..) => {
-                    let (at, length) = (self.stream.read_u64().await?, chunk.length as usize - 8);
-                    let at = at.checked_sub(start).and_then(|at| usize::try_from(at).ok());
-                    let part = at.and_then(|at| buffer.get_mut(at..at.checked_add(length)?));
-                    let part = part.ok_or_else(|| invalid_reply("data offset"))?;
-                    self.stream.read_exact(part).await?;
+                    let (at, length) = (self.stream.read_u64().await?, u64::from(chunk.length) - 8);
+                    if !range.contains(&at) || length > left.min(range.end - at) {
+                        return Err(invalid_reply("data offset"));
+                    }
+                    // A reply counts as a sector at least, which bounds the number of extents.
+                    left = left.saturating_sub(length.max(512));
+                    let mut data = vec![0; length as usize];
+                    self.stream.read_exact(&mut data).await?;
+                    extents.add((at - range.start) as usize, &data);
                 }
                 (HOLE, 12) => {
                     self.stream.read_exact(&mut [0; 12]).await?;
@@ -178,7 +221,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> NbdClient<S> {
                 _ => return Err(refused(&chunk)),
             }
             if chunk.last {
-                return Ok(());
+                return Ok(extents);
             }
         }
     }
@@ -197,14 +240,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> NbdClient<S> {
             match (chunk.kind, chunk.length) {
                 (REPLY_TYPE_NONE, 0) => {}
                 (EXTENTS, length @ 12..) if length % 8 == 4 => {
-                    if Some(self.stream.read_u32().await?) != self.context {
+                    if self.stream.read_u32().await? != self.context {
                         return Err(invalid_reply("dirty bitmap reply"));
                     }
                     for _ in 0..length / 8 {
                         let extent = u64::from(self.stream.read_u32().await?);
                         let flags = self.stream.read_u32().await?;
                         let end = known.saturating_add(extent).min(range.end);
-                        if flags & DIRTY != 0 && known < end {
+                        let is_wanted = if self.has_bitmap {
+                            flags & DIRTY != 0
+                        } else {
+                            flags & READS_AS_ZEROS == 0
+                        };
+                        if is_wanted && known < end {
                             dirty(known..end);
                         }
                         known = end;
@@ -226,39 +274,50 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> DiskExport for NbdClient<S> {
     }
 
     async fn changed(&mut self) -> io::Result<Vec<Range<u64>>> {
-        if self.context.is_none() {
-            return Ok(vec![all_chunks(self.size)]);
-        }
-        let mut changed: Vec<Range<u64>> = Vec::new();
+        let mut is_changed = vec![0_u64; self.size.0.div_ceil(64 * PIECE) as usize];
         let mut dirty = |bytes: Range<u64>| {
-            let (start, end) = (bytes.start / PIECE, bytes.end.div_ceil(PIECE));
-            match changed.last_mut() {
-                Some(last) if start <= last.end => last.end = last.end.max(end),
-                Some(_) | None => changed.push(start..end),
+            for piece in bytes.start / PIECE..bytes.end.div_ceil(PIECE) {
+                is_changed[(piece / 64) as usize] |= 1 << (piece % 64);
             }
         };
-        let mut known = 0;
-        while known < self.size.0 {
-            let range = known..self.size.0.min(known + STATUS_MAX);
-            let until = self.status(range, &mut dirty).await?;
-            if until == known {
-                return Err(invalid_reply("block status reply"));
+        // A guest's discard moves a cluster from the disk to the scratch image, and a concurrent query
+        // of the allocation can miss it in both. That happens to a cluster only once.
+        for _ in 0..if self.has_bitmap { 1 } else { 2 } {
+            let mut known = 0;
+            while known < self.size.0 {
+                let range = known..self.size.0.min(known + STATUS_MAX);
+                let until = self.status(range, &mut dirty).await?;
+                if until == known {
+                    return Err(invalid_reply("block status reply"));
+                }
+                known = until;
             }
-            known = until;
+        }
+        let mut changed: Vec<Range<u64>> = Vec::new();
+        let words = is_changed.into_iter().zip(0_u64..).filter(|(word, _)| *word != 0);
+        for piece in words.flat_map(|(word, at)| {
+            (0..64).filter(move |bit| word >> bit & 1 == 1).map(move |bit| at * 64 + bit)
+        }) {
+            match changed.last_mut() {
+                Some(last) if last.end == piece => last.end += 1,
+                Some(_) | None => changed.push(piece..piece + 1),
+            }
         }
         Ok(changed)
     }
 
     async fn read(&mut self, piece: u64) -> io::Result<Option<Vec<u8>>> {
+        let (range, extents) = (chunk_range(piece, self.size), self.read_extents(piece).await?);
+        Ok((extents.bytes() > 0).then(|| extents.filled((range.end - range.start) as usize)))
+    }
+
+    async fn read_extents(&mut self, piece: u64) -> io::Result<Extents> {
         let range = chunk_range(piece, self.size);
         if range.is_empty() {
-            return Ok(None);
+            return Ok(Extents::default());
         }
         self.request(READ, &range).await?;
-        // The range is at most one 4 MiB disk chunk long, so the cast to `usize` cannot truncate.
-        let mut buffer = vec![0; (range.end - range.start) as usize];
-        self.fill(range.start, &mut buffer).await?;
-        Ok(non_zero(buffer))
+        self.data(&range).await
     }
 }
 

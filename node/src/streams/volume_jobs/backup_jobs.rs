@@ -7,6 +7,7 @@
 use super::{CANCELLED, JobNote, VolumeJobError, VolumeJobRunner, failed};
 use crate::volumes::backups::BackupStore;
 use berth_model::volume::{MANUAL, series};
+use berth_model::volume_data::CaptureStep;
 use berth_model::{Bytes, Timestamp};
 use berth_node_base::error_chain::with_causes;
 use berth_node_hypervisor::{OpenDisk, PIECE};
@@ -50,6 +51,7 @@ impl VolumeJobRunner<'_> {
         let base_bitmap = base.as_ref().map(|base| bitmap_of(store, base));
         let mut export = self.frozen(disk.show(&bitmap, base_bitmap.as_deref())).await?;
         let save = async {
+            self.client.pass(CaptureStep::Captured).await?;
             let note = match &base {
                 None => why,
                 Some(base) => {
@@ -65,6 +67,7 @@ impl VolumeJobRunner<'_> {
                 .save_with_warnings(self.volume, name, base, export, keep, self.client)
                 .await?;
             notes.insert(0, note);
+            notes.extend(self.client.missed_peers());
             Ok::<String, String>(notes.join("; "))
         };
         let saved = self.client.until_disconnected(save).await;

@@ -24,6 +24,7 @@ mod restoring;
 mod reverting;
 
 use crate::volumes::job_client::JobClient;
+use berth_model::volume_data::CaptureStep;
 pub use report::retain_storable;
 #[doc(hidden)]
 pub use report::retain_storable as keep_known;
@@ -440,11 +441,16 @@ impl VolumeJobRunner<'_> {
         &self,
         work: impl Future<Output = Result<T, E>>,
     ) -> Result<T, VolumeJobError> {
-        let done = match &self.run {
+        self.client.pass(CaptureStep::Ready).await?;
+        // Once all peers are frozen, each holds the state of that instant until it is thawed.
+        let work = async {
+            self.client.pass(CaptureStep::Frozen).await?;
+            work.await.map_err(failed)
+        };
+        match &self.run {
             None => work.await,
             Some(run) => run.with_frozen(self.volume.id, work).await.map_err(failed)?,
-        };
-        done.map_err(failed)
+        }
     }
 
     async fn snapshot(&self, disk: &dyn OpenDisk, name: &str, keep: u16) -> JobNote {
@@ -466,14 +472,15 @@ impl VolumeJobRunner<'_> {
             }
             self.frozen(disk.take_snapshot(name)).await?;
         }
-        let Some(own_series) = series(name).filter(|_| keep > 0) else { return Ok(String::new()) };
+        let note = self.client.missed_peers().filter(|_| taken_at.is_none()).unwrap_or_default();
+        let Some(own_series) = series(name).filter(|_| keep > 0) else { return Ok(note) };
         let mut snapshots = disk.snapshots().await.map_err(failed)?;
         snapshots.retain(|snapshot| series(&snapshot.name) == Some(own_series));
         let surplus = snapshots.len().saturating_sub(usize::from(keep));
         for old in &snapshots[..surplus] {
             disk.drop_snapshot(&old.name).await.map_err(failed)?;
         }
-        Ok(String::new())
+        Ok(note)
     }
 
     async fn drop_snapshot(&self, disk: &dyn OpenDisk, name: &str) -> JobNote {

@@ -64,13 +64,16 @@ pub(crate) async fn run_move(
         if let Some(disk) = disk {
             copy_disk(job, disk, home.join(DISK_FILE), target.join(DISK_FILE)).await?;
         }
-        let new = target.clone();
+        let (new, (source, _)) =
+            (target.clone(), job.directory_on(job.volume.datastore().unwrap_or(to))?);
         let decide = move || {
             // This sync also fails, before the move is committed, if the copy's directory was
             // deleted meanwhile as an orphaned disk.
             sync_directory(&new)?;
-            make_directory(&home)?;
-            FORMAT.write(&home.join(MOVED_FILE), &MoveRecord { to }, true)
+            source.with_reserve(|| {
+                make_directory(&home)?;
+                FORMAT.write(&home.join(MOVED_FILE), &MoveRecord { to }, true)
+            })
         };
         blocking(decide).await.map_err(failed)?;
     }

@@ -7,6 +7,7 @@ use super::{
     reverting,
 };
 use crate::replaced_disks::{self, expiry};
+use crate::volumes::backups::BackupStore;
 use crate::volumes::{DISK_FILE, begin, remove_files};
 use berth_model::Timestamp;
 use berth_model::replaced_disk::{DiskOwner, RETENTION_DAYS, ReplacedDiskId};
@@ -14,12 +15,18 @@ use berth_node_base::error_chain::with_causes;
 use berth_node_base::files::found;
 use berth_node_base::qcow2;
 use berth_node_datastore::Datastore;
-use berth_node_hypervisor::qemu;
-use std::fs::{self, File};
+use berth_node_hypervisor::qemu::{self, DiskWriter};
+use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+
+/// The side on which a restore has failed.
+enum Fault {
+    Disk(String),
+    Store(String),
+}
 
 impl VolumeJobRunner<'_> {
     /// Runs `work`, and reports the snapshots of the disk that the volume has afterwards.
@@ -35,7 +42,7 @@ impl VolumeJobRunner<'_> {
 
     pub(super) async fn restore(&self, store: &str, backup: &str) -> JobNote {
         let (disk, (datastore, home, id)) = (self.disk(true)?, self.replacement()?);
-        let [raw, new] = [".restore.raw", ".restore.qcow2"].map(|name| home.join(name));
+        let new = home.join(".restore.qcow2");
         let directory = home.clone();
         let remove_temporary_files = move || remove_drafts(&directory);
         blocking(remove_temporary_files.clone()).await.map_err(failed)?;
@@ -44,17 +51,12 @@ impl VolumeJobRunner<'_> {
         }
         let (backups, path) = (self.context.backups.mounted(store).await?, disk.path());
         blocking(move || begin(&disk)).await.map_err(failed)?;
-        let load = async {
-            backups.load(self.volume, backup, &raw, self.client).await?;
-            self.convert(&raw, &path, &new).await
-        };
+        let load = self.load(&backups, backup, &path, &new);
         let loaded = tokio::select! {
             loaded = self.client.until_disconnected(load) => loaded,
             error = expiry::out_of_room(Arc::clone(&datastore)) => Err(error.to_string()),
         };
         let place = move || {
-            fs::remove_file(&raw)?;
-            File::open(&new)?.sync_all()?;
             if let Some(old) = found(fs::metadata(&path))? {
                 expiry::check_room(&datastore, old.blocks() * 512, None)?;
             }
@@ -63,7 +65,13 @@ impl VolumeJobRunner<'_> {
             reverting::end(&home).map(|()| if is_kept { kept_note() } else { String::new() })
         };
         let placed = match loaded {
-            Ok(remark) => blocking(place).await.map(|note| note + &remark).map_err(failed),
+            Ok(remark) => blocking(place)
+                .await
+                .map(|note| {
+                    Vec::from_iter([note, remark].into_iter().filter(|it| !it.is_empty()))
+                        .join("; ")
+                })
+                .map_err(failed),
             Err(why) => Err(why.into()),
         };
         // The next attempt removes any temporary files that remain.
@@ -84,21 +92,59 @@ impl VolumeJobRunner<'_> {
         blocking(exchange).await.map(|()| kept_note()).map_err(failed)
     }
 
-    /// Creates the disk `new` with the contents of `raw` and the snapshots of `old`. If `old` is damaged
-    /// or space is short, leaves the snapshots out and returns a remark that says so.
-    async fn convert(&self, raw: &Path, old: &Path, new: &Path) -> Result<String, String> {
-        let (tool, path, mut remark) = (&self.context.image_tool, old.to_owned(), String::new());
-        if blocking(move || qcow2::header(&path)).await.is_ok_and(|it| it.has_snapshots) {
-            let with_snapshots = async {
-                moving::copy_file(old.to_owned(), new.to_owned(), self.client).await?;
-                qemu::overwrite_from_raw(tool, raw, new).await.map_err(|error| with_causes(&error))
-            };
-            let Err(why) = with_snapshots.await else { return Ok(remark) };
-            remark =
-                format!("; only that disk has the snapshots, which could not be copied: {why}");
-            found(tokio::fs::remove_file(new).await).map_err(|error| error.to_string())?;
+    /// Creates the disk `new` with the contents of the backup and the snapshots of `old`, and returns
+    /// remarks for the user.
+    async fn load(
+        &self,
+        backups: &BackupStore,
+        backup: &str,
+        old: &Path,
+        new: &Path,
+    ) -> Result<String, String> {
+        let source = self.client.restore_source();
+        let endpoint = source.map_or(self.volume.endpoint(), |it| it.endpoint);
+        backups.check_fits(self.volume, endpoint, backup).await?;
+        let fill = || async {
+            let disk = DiskWriter::create(&self.context.image_tool, new, self.volume.size).await;
+            let mut disk = disk.map_err(|error| Fault::Disk(with_causes(&error)))?;
+            // A file that is open during the writes reports their errors when it is synced.
+            let file =
+                tokio::fs::File::open(new).await.map_err(|error| Fault::Disk(error.to_string()))?;
+            let damage = backups.restore(endpoint, backup, &mut disk, self.client).await;
+            let damage =
+                damage.map_err(if disk.has_failed() { Fault::Disk } else { Fault::Store })?;
+            disk.finish().await.map_err(|error| Fault::Disk(with_causes(&error)))?;
+            file.sync_all().await.map(|()| damage).map_err(|error| Fault::Disk(error.to_string()))
+        };
+        let (path, mut remarks) = (old.to_owned(), Vec::new());
+        let has_snapshots =
+            blocking(move || qcow2::header(&path)).await.is_ok_and(|it| it.has_snapshots);
+        let first_attempt = async {
+            if has_snapshots {
+                moving::copy_file(old.to_owned(), new.to_owned(), self.client)
+                    .await
+                    .map_err(Fault::Disk)?;
+            }
+            fill().await
+        };
+        let filled = match first_attempt.await {
+            // The old disk may be damaged, or space may be short.
+            Err(Fault::Disk(why)) if has_snapshots => {
+                remarks.push(format!(
+                    "only that disk has the snapshots, which could not be copied: {why}"
+                ));
+                found(tokio::fs::remove_file(new).await).map_err(|error| error.to_string())?;
+                fill().await
+            }
+            filled => filled,
+        };
+        if let Some(damage) = filled.map_err(|(Fault::Disk(why) | Fault::Store(why))| why)? {
+            if !source.is_some_and(|it| it.skips_damaged) {
+                return Err(format!("{damage}; --partial restores the rest"));
+            }
+            remarks.insert(0, format!("warning: parts of the disk are zeros, because {damage}"));
         }
-        qemu::from_raw(tool, raw, new).await.map(|()| remark).map_err(|error| with_causes(&error))
+        Ok(remarks.join("; "))
     }
 
     /// Returns the volume's datastore and directory, and the ID under which this job keeps its disk.

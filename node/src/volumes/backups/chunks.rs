@@ -1,18 +1,21 @@
 //! Disk chunks in a backup store: compressed, and named by the digest of their contents. Pure.
 
 use berth_node_hypervisor::PIECE;
+use berth_wire::keys::Key;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use std::fmt;
 
-/// SHA-256 of a chunk's uncompressed contents.
+/// SHA-256 of a chunk's uncompressed contents. In an encrypted backup it is keyed, so that the name of
+/// a chunk confirms no guess of its contents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Digest([u8; 32]);
 
 impl Digest {
-    pub fn of(content: &[u8]) -> Digest {
-        Digest(Sha256::digest(content).into())
+    pub fn of(content: &[u8], key: Option<&Key>) -> Digest {
+        let plain: [u8; 32] = Sha256::digest(content).into();
+        Digest(key.map_or(plain, |key| key.derive(b"backup chunk names").derive(&plain).0))
     }
 }
 
@@ -43,7 +46,7 @@ pub fn pack(content: &[u8]) -> Vec<u8> {
 }
 
 /// Decompresses a chunk. Returns `None` if it is malformed or does not match `digest`.
-pub fn unpack(packed: &[u8], digest: Digest) -> Option<Vec<u8>> {
+pub fn unpack(packed: &[u8], digest: Digest, key: Option<&Key>) -> Option<Vec<u8>> {
     let (size, packed) = berth_lz4::uncompressed_size(packed).ok()?;
     // Reject an oversized chunk before decompressing it. Otherwise anyone who can write to the
     // backup store could exhaust the node's memory.
@@ -51,7 +54,7 @@ pub fn unpack(packed: &[u8], digest: Digest) -> Option<Vec<u8>> {
         return None;
     }
     let content = berth_lz4::decompress(packed, size).ok()?;
-    (Digest::of(&content) == digest).then_some(content)
+    (Digest::of(&content, key) == digest).then_some(content)
 }
 
 #[cfg(test)]
@@ -61,12 +64,16 @@ mod tests {
     #[test]
     fn chunk_round_trips_and_corruption_is_detected() {
         let content = b"what a disk holds".repeat(1000);
-        let (digest, packed) = (Digest::of(&content), pack(&content));
+        let (digest, packed) = (Digest::of(&content, None), pack(&content));
         assert!(packed.len() < content.len() / 10);
-        assert_eq!(unpack(&packed, digest), Some(content));
-        assert_eq!(unpack(&packed, Digest::of(b"else")), None);
+        assert_eq!(unpack(&packed, digest, None), Some(content));
+        assert_eq!(unpack(&packed, Digest::of(b"else", None), None), None);
         for length in 0..packed.len() {
-            assert_eq!(unpack(&packed[..length], digest), None, "truncated to {length} bytes");
+            assert_eq!(
+                unpack(&packed[..length], digest, None),
+                None,
+                "truncated to {length} bytes"
+            );
         }
     }
 
@@ -74,12 +81,12 @@ mod tests {
     fn oversized_length_is_refused_before_allocation() {
         let mut packed = pack(b"small");
         packed[..4].copy_from_slice(&u32::MAX.to_le_bytes());
-        assert_eq!(unpack(&packed, Digest::of(b"small")), None);
+        assert_eq!(unpack(&packed, Digest::of(b"small", None), None), None);
     }
 
     #[test]
     fn digest_round_trips_through_hex() {
-        let digest = Digest::of(b"");
+        let digest = Digest::of(b"", None);
         assert_eq!(Digest::try_from(digest.to_string()), Ok(digest));
         assert!(Digest::try_from("../../etc/passwd".to_owned()).is_err());
     }

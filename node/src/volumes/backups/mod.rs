@@ -13,9 +13,10 @@
 //!   next one.
 //! - Chunks that are present and readable are not uploaded again.
 //!
-//! Backups are not encrypted, and scheduling happens elsewhere.
+//! Scheduling happens elsewhere.
 
 mod chunks;
+mod cipher;
 mod s3;
 mod store;
 
@@ -81,7 +82,7 @@ impl BackupStores {
 
     pub fn get(&self, name: &str) -> Result<BackupStore, String> {
         let store = self.stores.get(name).cloned();
-        store.ok_or_else(|| format!("this host has no backup store {name}"))
+        store.ok_or_else(|| format!("this host has no backup store {name}"))?.with_keys()
     }
 }
 

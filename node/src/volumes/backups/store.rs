@@ -4,17 +4,21 @@
 //! A chunk or manifest under its final name is complete, even after a power loss. The volume's job
 //! lock serialises backups of one volume.
 
+mod catalog;
 pub(super) mod deletion;
 mod reading;
 mod reuse;
 mod writing;
 
 use super::chunks::Digest;
+use super::cipher::Cipher;
 use super::s3::{Bucket, Settings};
 use crate::options::BackupStoreOptions;
 use crate::volumes::remove_files;
+use berth_model::volume_data::BackupOrigin;
 use berth_model::{EndpointId, Timestamp, Volume};
 use berth_node_base::files::write_durably;
+use berth_wire::keys::{self, Key};
 use futures_util::StreamExt as _;
 use futures_util::future::try_join_all;
 use object_store::local::LocalFileSystem;
@@ -51,6 +55,9 @@ pub struct BackupStore {
     pub(super) bucket: Option<Arc<Bucket>>,
     /// Secrets to redact from errors. Some servers echo keys in their error messages.
     secrets: Vec<String>,
+    key_file: Option<PathBuf>,
+    cipher: Cipher,
+    catalog: Arc<catalog::Cache>,
 }
 
 /// The manifest of a backup. Chunks without a manifest are not a backup.
@@ -60,6 +67,11 @@ struct BackupManifest {
     volume: Volume,
     /// Digest of each chunk, by chunk index. Empty chunks are omitted.
     chunks: BTreeMap<u64, Digest>,
+    #[serde(default)]
+    origin: BackupOrigin,
+    /// The key of the manifest and of all its chunks.
+    #[serde(skip)]
+    key: Option<Key>,
 }
 
 /// The objects under `chunks/`.
@@ -74,7 +86,8 @@ struct ChunkListing {
 impl BackupStore {
     pub(super) fn open(options: &BackupStoreOptions) -> Result<BackupStore, String> {
         const URL: &str = "the url must be `s3://bucket/folder` or `file:///directory`";
-        let BackupStoreOptions { name, url, options } = options;
+        let BackupStoreOptions { name, url, options, key_file } = options;
+        let (key_file, cipher, catalog) = (key_file.clone(), Cipher::default(), Arc::default());
         let url: reqwest::Url = url.parse().map_err(|_| URL)?;
         let (name, root) = (name.clone(), Path::from_url_path(url.path()).map_err(|_| URL)?);
         match url.scheme() {
@@ -84,7 +97,17 @@ impl BackupStore {
                 }
                 let directory = Some(url.to_file_path().map_err(|()| URL)?);
                 let (objects, secrets) = (Arc::new(LocalFileSystem::new()), Vec::new());
-                Ok(BackupStore { name, objects, root, directory, bucket: None, secrets })
+                Ok(BackupStore {
+                    name,
+                    objects,
+                    root,
+                    directory,
+                    bucket: None,
+                    secrets,
+                    key_file,
+                    cipher,
+                    catalog,
+                })
             }
             "s3" => {
                 let environment = std::env::vars_os().filter_map(|(name, value)| {
@@ -102,10 +125,34 @@ impl BackupStore {
                 let bucket = Bucket::open(&url, &settings);
                 let bucket = bucket.map_err(|error| redact(error.to_string(), &secrets))?;
                 let (objects, bucket) = (Arc::new(bucket.objects.clone()), Some(Arc::new(bucket)));
-                Ok(BackupStore { name, objects, root, directory: None, bucket, secrets })
+                Ok(BackupStore {
+                    name,
+                    objects,
+                    root,
+                    directory: None,
+                    bucket,
+                    secrets,
+                    key_file,
+                    cipher,
+                    catalog,
+                })
             }
             _ => Err(URL.to_owned()),
         }
+    }
+
+    /// Reads the key file. That happens at each use, so that a new key needs no restart.
+    pub(super) fn with_keys(self) -> Result<BackupStore, String> {
+        let Some(path) = &self.key_file else { return Ok(self) };
+        let text = fs::read_to_string(path).map_err(|error| error.to_string());
+        let keys = text.and_then(|text| match keys::parse(&text) {
+            Ok(keys) if keys.is_empty() => Err("it has no key".to_owned()),
+            keys => keys.map_err(|line| format!("line {line} is not a key of 64 hex digits")),
+        });
+        let keys = keys.map_err(|why| {
+            self.describe_error(&format!("cannot read {}: {why}", path.display()))
+        })?;
+        Ok(BackupStore { cipher: Cipher(keys.into()), ..self })
     }
 
     /// Returns whether a backup named `name` exists and was made from this volume, not from another
@@ -161,8 +208,9 @@ impl BackupStore {
         let path = manifest_path(folder, name);
         let text = self.get(&path).await.map_err(|error| self.describe_error(&error))?;
         let Some(text) = text else { return Ok(None) };
-        let manifest = parse(&text).map_err(|why| format!("{path} in {}: {why}", self.name))?;
-        Ok(Some(manifest))
+        let opened = self.cipher.open(&manifest_name(folder, name), &text);
+        let manifest = opened.and_then(|(text, key)| Ok(BackupManifest { key, ..parse(&text)? }));
+        manifest.map(Some).map_err(|why| format!("{path} in {}: {why}", self.name))
     }
 
     /// Lists the names of the backups in a volume's folder, in ascending order.
@@ -275,6 +323,11 @@ fn parse(text: &[u8]) -> Result<BackupManifest, String> {
         return Err(format!("unsupported format {format}, this build reads {FORMAT}"));
     }
     serde_json::from_slice(text).map_err(|error| error.to_string())
+}
+
+/// Returns `volume/name`, to which an encrypted manifest is bound.
+fn manifest_name(folder: &Path, name: &str) -> String {
+    format!("{}/{name}", folder.filename().unwrap_or_default())
 }
 
 fn manifest_path(folder: &Path, name: &str) -> Path {

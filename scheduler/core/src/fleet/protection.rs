@@ -58,6 +58,7 @@ impl Fleet {
         match command {
             ProtectionCommand::MoveReservation { id, to } => self.move_reservation(at, id, to),
             ProtectionCommand::AcceptRisk { id, accepted } => self.accept_risk(at, id, accepted),
+            ProtectionCommand::Data(command) => self.apply_data(at, command),
             ProtectionCommand::EvictTask { id } => self.evict_task(at, id),
             ProtectionCommand::ReportScheduler { replica, report } => {
                 self.put_scheduler_report(replica, report);

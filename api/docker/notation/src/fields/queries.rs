@@ -154,6 +154,8 @@ pub const QUERIES: &[(&str, &[Field])] = &[
     ("POST /berth/files", &[]),
     ("POST /berth/pods/{id}/engine", &[]),
     ("DELETE /berth/files", &[Field("path", Honoured), Field("force", Honoured)]),
+    ("POST /berth/files/move", &[Field("path", Honoured)]),
+    ("GET /berth/files/uses", &[]),
     ("GET /berth/files/archive", &[Field("path", Honoured)]),
     ("GET /images/{name}/get", &[Field("platform", Honoured)]),
     ("GET /images/get", &[Field("names", Honoured), Field("platform", Honoured)]),

@@ -137,6 +137,19 @@ fn is_empty(directory: &str, listed: &[StoredFile]) -> bool {
     listed.iter().all(|it| it.path == directory || it.path.starts_with(&format!("{directory}/.")))
 }
 
+/// Returns a free name for the file disk of `directory`. A disk that has moved keeps its name.
+pub(crate) fn disk_name(view: &View, directory: &str) -> String {
+    let mut digest = Sha256::digest(directory);
+    loop {
+        let suffix: String = digest[..6].iter().map(|byte| format!("{byte:02x}")).collect();
+        let name = format!("{NAME_PREFIX}{suffix}");
+        if view.fleet.volume_named(view.endpoint, &name).is_none() {
+            return name;
+        }
+        digest = Sha256::digest(digest);
+    }
+}
+
 async fn create_disk(
     context: &Context,
     view: &View,
@@ -144,17 +157,14 @@ async fn create_disk(
     spec: &ContainerSpec,
     directory: &str,
 ) -> Result<berth_model::VolumeId, OperationError> {
-    let digest = Sha256::digest(directory);
-    let suffix: String = digest[..6].iter().map(|byte| format!("{byte:02x}")).collect();
     let mut options = vec![(SHARED_OPTION.to_owned(), true.to_string())];
     if !view.fleet.is_default_store(&files.store) {
         options.push(("VolumeStore".to_owned(), files.store.clone()));
     }
-    // With the same labels, the schedules that back up the pushed files cover the new disk too.
     let mut labels = files.meta.labels.clone();
     labels.extend(spec.labels.get_key_value(CLUSTER_LABEL).map(|(a, b)| (a.clone(), b.clone())));
     let request = VolumeRequest {
-        name: Some(format!("{NAME_PREFIX}{suffix}")),
+        name: Some(disk_name(view, directory)),
         driver_opts: Some(options.into_iter().collect()),
         labels: Some(labels),
         ..VolumeRequest::default()
@@ -218,7 +228,7 @@ async fn fill(
     store::change(cell, parent.volume, request, bytes::Bytes::new()).await
 }
 
-async fn list(
+pub(super) async fn list(
     cell: &ImagePrefetcher<'_>,
     from: &Store,
     directory: &str,

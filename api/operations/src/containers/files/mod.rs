@@ -5,6 +5,7 @@
 pub mod binds;
 mod copies;
 mod disks;
+mod moving;
 mod removal;
 mod routing;
 pub mod store;
@@ -21,8 +22,11 @@ use berth_scheduler::Fleet;
 use bytes::Bytes;
 pub use copies::needs_live_mounts;
 pub use copies::prepare_start;
+pub(crate) use disks::disk_name;
 pub(super) use disks::provide as provide_disks;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
+pub(crate) use moving::{check_movable, set_aside};
+pub use moving::{contents, rename};
 pub use removal::{check_empty, remove};
 use routing::Stores;
 
@@ -131,7 +135,10 @@ pub fn check_level(view: &View) -> Result<(), OperationError> {
     if level < needed { Err(Rejection::LevelTooLow { needed, level }.into()) } else { Ok(()) }
 }
 
-async fn ensure_volume(context: &Context, view: &View) -> Result<VolumeId, OperationError> {
+pub(crate) async fn ensure_volume(
+    context: &Context,
+    view: &View,
+) -> Result<VolumeId, OperationError> {
     check_level(view)?;
     let manual_steps = format!(
         "create it in a store on a datastore with docker volume create --opt {SHARED_OPTION}=true \

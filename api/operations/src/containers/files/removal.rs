@@ -9,6 +9,7 @@ use crate::{Context, OperationError, View};
 use berth_docker_notation::volume::bind;
 use berth_model::files::{StoreRequest, is_within, overlap};
 use berth_model::service::{Service, Slots};
+use berth_model::volume_data::DataCommand;
 use berth_model::{CommandBody, Epoch, Volume, VolumeState};
 use std::collections::BTreeSet;
 
@@ -40,7 +41,10 @@ pub async fn remove(
             remove_if_pushed(&cell, from, path, force).await?;
         }
     }
-    remove_disks(context, &view, &stores, &paths).await
+    if view.fleet.feature_level() >= berth_model::FeatureLevel::SAFEGUARDS {
+        context.submit(view.endpoint, DataCommand::ForgetPaths(paths.clone()).into()).await?;
+    }
+    remove_disks(context, &view, &stores, &paths, force).await
 }
 
 /// Returns the paths that a service mounts, or would after a rollback.
@@ -69,7 +73,7 @@ fn sources_of(view: &View, service: &Service) -> Result<BTreeSet<String>, Operat
     Ok(sources)
 }
 
-async fn check_unmounted(
+pub(super) async fn check_unmounted(
     cell: &ImagePrefetcher<'_>,
     view: &View,
     from: &Store,
@@ -111,6 +115,7 @@ async fn remove_disks(
     view: &View,
     stores: &Stores,
     paths: &[String],
+    force: bool,
 ) -> Result<(), OperationError> {
     for directory in stores.directories() {
         if !paths.iter().any(|path| is_within(directory, path)) {
@@ -118,7 +123,7 @@ async fn remove_disks(
         }
         if paths.iter().any(|path| path == directory) {
             let (cell, parent) = (context.image_prefetcher(), stores.enclosing(directory));
-            remove_if_pushed(&cell, parent, directory.to_owned(), false).await?;
+            remove_if_pushed(&cell, parent, directory.to_owned(), force).await?;
         }
         let disk = view.fleet.volume(stores.at(Some(directory)).volume);
         let disk =
@@ -161,7 +166,8 @@ pub async fn check_empty(
     view: &View,
     found: &Volume,
 ) -> Result<(), OperationError> {
-    let is_unwritten = found.state == VolumeState::Planned && found.epoch == Epoch(0);
+    let is_unwritten = found.state == VolumeState::Planned && found.epoch == Epoch(0)
+        || view.fleet.awaits_restore(found);
     let is_disk = found.file_disk_directory().is_some();
     if is_unwritten || !is_disk && volume(context, view).await?.is_none() {
         return Ok(());

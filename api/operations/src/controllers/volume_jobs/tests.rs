@@ -2,7 +2,7 @@
 
 use super::super::testing::*;
 use super::*;
-use berth_model::Incarnation;
+use berth_model::{CommandBody, Incarnation};
 
 fn snapshot() -> VolumeWork {
     VolumeWork::Snapshot { name: "a".to_owned(), keep: 0 }
@@ -16,7 +16,7 @@ fn verify(store: &str) -> VolumeWork {
     VolumeWork::Verify { store: store.to_owned(), backup: "data-1/a".to_owned() }
 }
 
-fn current_order(cell: &Cell) -> Option<JobOrder> {
+pub(super) fn current_order(cell: &Cell) -> Option<JobOrder> {
     order(&cell.fleet, cell.volume(), None)
 }
 
@@ -136,32 +136,4 @@ fn volume_move_blocked_by_read_only_mount_can_be_cancelled() {
     assert_eq!(current_order(&cell), None);
     cell.report_job(JobState::Cancelled);
     assert_eq!(current_order(&cell).unwrap().holder, None);
-}
-
-#[test]
-fn move_and_cleanup_results_have_different_idempotency_keys() {
-    let mut cell = Cell::new(1);
-    cell.start_job(VolumeWork::Move { to: store_id(101) });
-    let moved = current_order(&cell).unwrap();
-    cell.done();
-    let cleared = current_order(&cell).unwrap();
-    assert_eq!(moved.since, cleared.since);
-    let key = |order: &JobOrder| result_key(volume_id(1), order);
-    assert_eq!(key(&moved), key(&JobOrder { host: host_id(2), ..moved.clone() }));
-    assert_ne!(key(&moved), key(&cleared));
-}
-
-#[test]
-fn progress_is_reported_only_after_minimum_time_and_advance() {
-    let mut progress = Progress::begin();
-    let started = progress.at;
-    let mut next = |done: u64, all: u64, seconds: u64| {
-        progress.next(Bytes(done), Bytes(all), started + Duration::from_secs(seconds))
-    };
-    assert_eq!(next(0, 0, 10), None);
-    assert_eq!(next(500, 1000, 9), None);
-    assert_eq!(next(49, 1000, 10), None);
-    assert_eq!(next(50, 1000, 10), Some(50));
-    assert_eq!(next(900, 1000, 19), None);
-    assert_eq!(next(u64::MAX, 1000, 20), Some(1000));
 }

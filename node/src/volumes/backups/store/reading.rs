@@ -1,26 +1,39 @@
 //! Restores and verifies backups.
 
-use super::{
-    BackupManifest, BackupStore, CHUNKS_IN_FLIGHT, blocking, chunk_path, marker_path, next_of,
-};
+use super::{BackupStore, CHUNKS_IN_FLIGHT, blocking, chunk_path, marker_path};
 use crate::volumes::backups::chunks::{self, Digest};
 use crate::volumes::job_client::JobClient;
 use berth_model::{Bytes, EndpointId, Volume};
-use berth_node_hypervisor::PIECE;
+use berth_node_base::error_chain::with_causes;
+use berth_node_hypervisor::qemu::DiskWriter;
+use berth_node_hypervisor::{Extents, PIECE};
+use berth_wire::keys::Key;
+use futures_util::{StreamExt as _, stream};
 use object_store::Error;
 use object_store::path::Path;
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
-use tokio::task::JoinSet;
 
-/// The result of checking a chunk.
-enum ChunkStatus {
-    Intact,
+/// A job's message has room for this many damaged chunks. The node's log names all.
+const NAMED_MAX: usize = 2;
+
+#[derive(Debug, PartialEq)]
+enum Fault {
     Missing,
     Corrupt,
     /// The store has the chunk but refuses to return it. Holds the error message.
     Unreadable(String),
+}
+
+/// A backup's unusable chunks, each with the offset of its first use.
+type Damage = Vec<(Digest, u64, Fault)>;
+
+enum Target<'a> {
+    Nothing,
+    Raw(Arc<File>),
+    Disk(&'a mut DiskWriter),
 }
 
 impl BackupStore {
@@ -32,23 +45,25 @@ impl BackupStore {
         raw: &std::path::Path,
         client: &JobClient,
     ) -> Result<(), String> {
-        let (folder, manifest) = self.find(volume.endpoint(), backup).await?;
-        let (needed, size) = (manifest.volume.size.rounded_up(), volume.size);
-        if manifest.volume.size > size {
-            let (name, wanted) = (&volume.name, needed.to_string().replace(' ', ""));
-            return Err(format!(
-                "the backup needs {needed}, but the volume has {size}; run berth volume resize \
-                 {name} {wanted}"
-            ));
-        }
-        let raw = raw.to_owned();
+        self.check_fits(volume, volume.endpoint(), backup).await?;
+        let (raw, size) = (raw.to_owned(), volume.size);
         let file = blocking(move || {
             let file = File::create(raw)?;
             file.set_len(size.0)?;
-            Ok(Arc::new(file))
+            Ok(Target::Raw(Arc::new(file)))
         });
-        let file = file.await?;
-        client.until_disconnected(self.read(&folder, backup, manifest, Some(file), client)).await
+        self.read(volume.endpoint(), backup, file.await?, client).await?.map_or(Ok(()), Err)
+    }
+
+    /// Writes the intact chunks to `disk`, and describes the damage if there is any.
+    pub(crate) async fn restore(
+        &self,
+        endpoint: EndpointId,
+        backup: &str,
+        disk: &mut DiskWriter,
+        client: &JobClient,
+    ) -> Result<Option<String>, String> {
+        self.read(endpoint, backup, Target::Disk(disk), client).await
     }
 
     /// Reads a backup and checks each chunk against its digest.
@@ -58,111 +73,146 @@ impl BackupStore {
         backup: &str,
         client: &JobClient,
     ) -> Result<(), String> {
-        let (folder, manifest) = self.find(endpoint, backup).await?;
-        client.until_disconnected(self.read(&folder, backup, manifest, None, client)).await
+        self.read(endpoint, backup, Target::Nothing, client).await?.map_or(Ok(()), Err)
     }
 
-    /// Reads and verifies all chunks. If `file` is given, writes each chunk at its offset.
-    async fn read(
+    pub(crate) async fn check_fits(
         &self,
-        folder: &Path,
+        volume: &Volume,
+        endpoint: EndpointId,
         backup: &str,
-        manifest: BackupManifest,
-        file: Option<Arc<File>>,
-        client: &JobClient,
     ) -> Result<(), String> {
-        let size = manifest.volume.size;
-        let (mut missing, mut corrupt) = (0_u64, 0_u64);
-        let (mut unreadable, mut first_error) = (0_u64, None);
-        let mut chunks = manifest.chunks.into_iter();
-        let mut in_flight = JoinSet::new();
-        loop {
-            while in_flight.len() < CHUNKS_IN_FLIGHT
-                && let Some((index, digest)) = chunks.next()
-            {
-                in_flight.spawn(self.clone().fetch(
-                    folder.clone(),
-                    digest,
-                    index,
-                    size,
-                    file.clone(),
-                ));
-                client.report_progress(Bytes(index.saturating_mul(PIECE).min(size.0)), size);
-            }
-            match next_of(&mut in_flight).await? {
-                None => break,
-                Some(ChunkStatus::Intact) => {}
-                Some(ChunkStatus::Missing) => missing += 1,
-                Some(ChunkStatus::Corrupt) => corrupt += 1,
-                Some(ChunkStatus::Unreadable(error)) => {
-                    unreadable += 1;
-                    first_error.get_or_insert(error);
-                }
-            }
-        }
-        if missing + corrupt + unreadable == 0 {
+        let (needed, size) = (self.find(endpoint, backup).await?.1.volume.size, volume.size);
+        if needed <= size {
             return Ok(());
         }
-        let missing = match missing {
-            1 => "1 chunk is missing".to_owned(),
-            many => format!("{many} chunks are missing"),
-        };
-        let corrupt = match corrupt {
-            1 => "1 is corrupt".to_owned(),
-            many => format!("{many} are corrupt"),
-        };
-        let unreadable = first_error.map_or(String::new(), |error| {
-            format!(
-                ", {unreadable} cannot be read (restore archived objects in the bucket, or check \
-                 the permissions): {error}"
-            )
-        });
-        Err(format!("backup {backup} is damaged: {missing}, {corrupt}{unreadable}"))
+        let (name, needed) = (&volume.name, needed.rounded_up());
+        let wanted = needed.to_string().replace(' ', "");
+        Err(format!(
+            "the backup needs {needed}, but the volume has {size}; run berth volume resize {name} {wanted}"
+        ))
     }
 
-    async fn fetch(
-        self,
-        folder: Path,
-        digest: Digest,
-        index: u64,
-        size: Bytes,
-        file: Option<Arc<File>>,
-    ) -> Result<ChunkStatus, String> {
-        let packed = match self.get(&chunk_path(&folder, digest)).await {
-            Ok(Some(packed)) => packed,
-            Ok(None) => return Ok(ChunkStatus::Missing),
-            Err(error) => {
-                // On S3, only a permission error means that this particular chunk is unreadable.
-                // Any other error is a failure of the server.
-                let is_denied = matches!(error, Error::PermissionDenied { .. });
-                let error = self.describe_error(&error);
-                let is_local = self.directory.is_some();
-                return if is_denied || is_local {
-                    Ok(ChunkStatus::Unreadable(error))
-                } else {
-                    Err(error)
-                };
-            }
-        };
-        let start = index.saturating_mul(PIECE);
-        let max_length = size.0.saturating_sub(start);
-        let fetched = blocking(move || {
-            let content = chunks::unpack(&packed, digest);
-            let Some(content) = content.filter(|content| content.len() as u64 <= max_length) else {
-                return Ok(ChunkStatus::Corrupt);
-            };
-            if let Some(file) = file {
-                file.write_all_at(&content, start)?;
-            }
-            Ok(ChunkStatus::Intact)
+    /// Reads and verifies each distinct chunk once.
+    async fn read(
+        &self,
+        endpoint: EndpointId,
+        backup: &str,
+        mut target: Target<'_>,
+        client: &JobClient,
+    ) -> Result<Option<String>, String> {
+        let (folder, manifest) = self.find(endpoint, backup).await?;
+        let mut places = BTreeMap::<Digest, Vec<u64>>::new();
+        for (index, digest) in manifest.chunks {
+            places.entry(digest).or_default().push(index.saturating_mul(PIECE));
+        }
+        let mut places = Vec::from_iter(places);
+        places.sort_by_key(|(_, offsets)| offsets[0]);
+        let (total, size) = (Bytes(places.len() as u64 * PIECE), manifest.volume.size.0);
+        let (folder, key) = (&folder, &manifest.key);
+        let fetches = stream::iter(places).map(|(digest, offsets)| async move {
+            let room = size.saturating_sub(offsets[offsets.len() - 1]);
+            (digest, offsets, self.fetch(folder, digest, key.clone(), room).await)
         });
-        let found = fetched.await?;
-        if matches!(found, ChunkStatus::Corrupt)
-            && let Err(error) = self.put(&marker_path(&folder, digest), Vec::new()).await
+        let reading = async {
+            let (mut fetched, mut damage) =
+                (fetches.buffered(CHUNKS_IN_FLIGHT).enumerate(), Damage::new());
+            while let Some((count, (digest, offsets, chunk))) = fetched.next().await {
+                match chunk? {
+                    Ok(extents) => target.write(&offsets, &extents).await?,
+                    Err(fault) => {
+                        tracing::warn!(chunk = %chunk_path(folder, digest), ?offsets, ?fault, "a backup is damaged");
+                        damage.push((digest, offsets[0], fault));
+                    }
+                }
+                client.report_progress(Bytes(count as u64 * PIECE), total);
+            }
+            Ok((!damage.is_empty()).then(|| describe(backup, &damage)))
+        };
+        client.until_disconnected(reading).await
+    }
+
+    /// The outer error is a failure of the whole store.
+    async fn fetch(
+        &self,
+        folder: &Path,
+        digest: Digest,
+        key: Option<Key>,
+        room: u64,
+    ) -> Result<Result<Extents, Fault>, String> {
+        let object = match self.get(&chunk_path(folder, digest)).await {
+            Ok(Some(object)) => object,
+            Ok(None) => return Ok(Err(Fault::Missing)),
+            // On S3, only a permission error means that this particular chunk is unreadable.
+            Err(error)
+                if matches!(error, Error::PermissionDenied { .. }) || self.directory.is_some() =>
+            {
+                return Ok(Err(Fault::Unreadable(self.describe_error(&error))));
+            }
+            Err(error) => return Err(self.describe_error(&error)),
+        };
+        let cipher = self.cipher.clone();
+        let unpack = move || {
+            let (packed, _) = cipher.open(&digest.to_string(), &object).ok()?;
+            let content = chunks::unpack(&packed, digest, key.as_ref())?;
+            (content.len() as u64 <= room).then(|| Extents::of(&content))
+        };
+        let extents = blocking(move || Ok(unpack())).await?;
+        if extents.is_none()
+            && let Err(error) = self.put(&marker_path(folder, digest), Vec::new()).await
         {
             tracing::warn!(%digest, error,
                 "cannot mark a chunk as corrupt; later backups will reuse it");
         }
-        Ok(found)
+        Ok(extents.ok_or(Fault::Corrupt))
     }
+}
+
+impl Target<'_> {
+    async fn write(&mut self, offsets: &[u64], extents: &Extents) -> Result<(), String> {
+        for offset in offsets {
+            for (start, data) in &extents.0 {
+                let at = offset + *start as u64;
+                match self {
+                    Target::Nothing => {}
+                    Target::Raw(file) => {
+                        let (file, data) = (file.clone(), data.clone());
+                        blocking(move || file.write_all_at(&data, at)).await?;
+                    }
+                    Target::Disk(disk) => {
+                        disk.write(at, data).await.map_err(|error| with_causes(&error))?
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+fn describe(backup: &str, damage: &Damage) -> String {
+    let named = damage
+        .iter()
+        .take(NAMED_MAX)
+        .map(|(digest, offset, _)| format!("chunks/{digest} at {} MiB", offset >> 20));
+    let named = Vec::from_iter(named).join(", ");
+    let count = |fault: Fault| damage.iter().filter(|it| it.2 == fault).count();
+    let missing = match count(Fault::Missing) {
+        1 => "1 chunk is missing".to_owned(),
+        many => format!("{many} chunks are missing"),
+    };
+    let corrupt = match count(Fault::Corrupt) {
+        1 => "1 is corrupt".to_owned(),
+        many => format!("{many} are corrupt"),
+    };
+    let errors =
+        Vec::from_iter(damage.iter().filter_map(|it| {
+            if let Fault::Unreadable(error) = &it.2 { Some(error) } else { None }
+        }));
+    let unreadable = errors.first().map_or(String::new(), |error| {
+        format!(
+            ", {} cannot be read (restore archived objects in the bucket, or check the permissions): {error}",
+            errors.len()
+        )
+    });
+    format!("backup {backup} is damaged ({named}): {missing}, {corrupt}{unreadable}")
 }

@@ -2,22 +2,29 @@
 
 use super::reuse::Reuse;
 use super::{
-    BackupManifest, BackupStore, CHUNKS_IN_FLIGHT, FORMAT, blocking, chunk_path, manifest_path,
-    next_of,
+    BackupManifest, BackupStore, CHUNKS_IN_FLIGHT, FORMAT, blocking, chunk_path, manifest_name,
+    manifest_path, next_of,
 };
 use crate::volumes::backups::chunks::{self, Digest};
 use crate::volumes::job_client::JobClient;
 use berth_model::{Bytes, Volume};
-use berth_node_hypervisor::{DiskExport, PIECE};
+use berth_node_hypervisor::{DiskExport, Extents, PIECE};
+use berth_wire::keys::Key;
 use futures_util::future::join_all;
 use object_store::path::Path;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use tokio::task::JoinSet;
 
 /// Maximum number of stored chunks that are checked for readability at the same time.
 const PROBES: usize = 32;
+/// A large file system has hundreds of equal chunks with only a bitmap. Chunks with at most this many
+/// bytes are compared, so that each is hashed once.
+const SPARSE_BYTES: usize = 16 << 10;
+const SPARSE_CHUNKS_MAX: usize = 1024;
+/// An empty object in the root of a store that has encrypted backups.
+const ENCRYPTED: &str = "encrypted";
 
 impl BackupStore {
     /// Creates the backup `name` from `export`. If `base` names an existing backup, `export`
@@ -88,60 +95,95 @@ impl BackupStore {
         // mounted. The writes below would recreate the directory.
         self.sync().await?;
         self.remove_drafts(folder).await?;
-        let mut chunks = match base {
-            None => BTreeMap::new(),
-            Some(base) => {
-                let manifest = self.read_manifest(folder, base).await?;
-                let not_found = || format!("no backup {}/{base} in {}", volume.name, self.name);
-                manifest.ok_or_else(not_found)?.chunks
-            }
-        };
-        let reuse = Arc::new(Reuse::new(self.clone(), folder.clone(), self.chunks(folder).await?));
+        self.check_encryption().await?;
         let read_error = |error: io::Error| format!("cannot read the volume: {error}");
-        let changed = export.changed().await.map_err(read_error)?;
-        let size = export.size();
-        let chunk_count = size.0.div_ceil(PIECE);
-        chunks.retain(|index, _| *index < chunk_count);
-        let mut in_flight = JoinSet::new();
-        let is_changed = |index: u64| {
-            let next = changed.partition_point(|range| range.end <= index);
-            changed.get(next).is_some_and(|range| range.start <= index)
-        };
-        for first in (0..chunk_count).step_by(PROBES) {
-            let batch = first..chunk_count.min(first + PROBES as u64);
-            let is_reusable = |index: u64| {
-                let (is_unchanged, stored, reuse) =
-                    (!is_changed(index), chunks.get(&index).copied(), &reuse);
-                async move {
-                    match stored {
-                        Some(digest) if is_unchanged => reuse.is_usable(digest).await,
-                        Some(_) | None => is_unchanged,
-                    }
+        let (size, changed) = (export.size(), export.changed().await.map_err(read_error)?);
+        let mut wanted: BTreeSet<u64> = changed.into_iter().flatten().collect();
+        let reuse = Arc::new(Reuse::new(self.clone(), folder.clone(), self.chunks(folder).await?));
+        let mut chunks = BTreeMap::new();
+        if let Some(base) = base {
+            let not_found = || format!("no backup {}/{base} in {}", volume.name, self.name);
+            let base = self.read_manifest(folder, base).await?.ok_or_else(not_found)?;
+            chunks = self.inherit(base, &reuse, &mut wanted).await;
+        }
+        chunks.retain(|index, _| *index < size.0.div_ceil(PIECE));
+        wanted.retain(|index| *index < size.0.div_ceil(PIECE));
+        let (mut in_flight, mut sparse, mut repeated) =
+            (JoinSet::new(), BTreeMap::new(), Vec::new());
+        let total = Bytes(wanted.len() as u64 * PIECE);
+        for (index, count) in wanted.into_iter().zip(1..) {
+            let length = PIECE.min(size.0 - index * PIECE) as usize;
+            let chunk = (length, export.read_extents(index).await.map_err(read_error)?);
+            if let Some(first) = sparse.get(&chunk) {
+                repeated.push((index, *first));
+            } else if chunk.1.bytes() > 0 {
+                if chunk.1.bytes() <= SPARSE_BYTES && sparse.len() < SPARSE_CHUNKS_MAX {
+                    sparse.insert(chunk.clone(), index);
                 }
-            };
-            let reusable = join_all(batch.clone().map(is_reusable)).await;
-            for (index, _) in batch.zip(reusable).filter(|(_, reusable)| !reusable) {
-                chunks.remove(&index);
-                if let Some(content) = export.read(index).await.map_err(read_error)? {
-                    if in_flight.len() == CHUNKS_IN_FLIGHT {
-                        chunks.extend(next_of(&mut in_flight).await?);
-                    }
-                    let reuse = Arc::clone(&reuse);
-                    in_flight.spawn(self.clone().send(folder.clone(), index, content, reuse));
+                if in_flight.len() == CHUNKS_IN_FLIGHT {
+                    chunks.extend(next_of(&mut in_flight).await?);
                 }
-                client.report_progress(Bytes(((index + 1) * PIECE).min(size.0)), size);
+                in_flight.spawn(self.clone().send(
+                    folder.clone(),
+                    index,
+                    chunk,
+                    Arc::clone(&reuse),
+                ));
             }
-            client.report_progress(Bytes(((first + PROBES as u64) * PIECE).min(size.0)), size);
+            client.report_progress(Bytes(count * PIECE), total);
         }
         while let Some((index, digest)) = next_of(&mut in_flight).await? {
             chunks.insert(index, digest);
         }
+        for (index, first) in repeated {
+            chunks.insert(index, chunks[&first]);
+        }
+        let volume = Volume { size, ..volume.clone() };
         let manifest =
-            BackupManifest { format: FORMAT, volume: Volume { size, ..volume.clone() }, chunks };
+            BackupManifest { format: FORMAT, volume, chunks, origin: client.origin(), key: None };
         let manifest = serde_json::to_vec(&manifest).map_err(|error| error.to_string())?;
         self.sync().await?;
-        self.put(&manifest_path(folder, name), manifest).await?;
+        self.put(
+            &manifest_path(folder, name),
+            self.cipher.seal(&manifest_name(folder, name), manifest),
+        )
+        .await?;
         self.sync().await.map(|()| reuse)
+    }
+
+    /// Returns the chunks of `base` that the new backup can refer to, and adds the others to `wanted`.
+    async fn inherit(
+        &self,
+        base: BackupManifest,
+        reuse: &Reuse,
+        wanted: &mut BTreeSet<u64>,
+    ) -> BTreeMap<u64, Digest> {
+        let mut chunks = base.chunks;
+        if base.key.as_ref().map(Key::fingerprint) != self.cipher.current().map(Key::fingerprint) {
+            wanted.extend(chunks.keys());
+        }
+        chunks.retain(|index, _| !wanted.contains(index));
+        for batch in Vec::from_iter(chunks.clone()).chunks(PROBES) {
+            let usable = join_all(batch.iter().map(|(_, digest)| reuse.is_usable(*digest))).await;
+            for ((index, _), _) in batch.iter().zip(usable).filter(|(_, is_usable)| !is_usable) {
+                chunks.remove(index);
+                wanted.insert(*index);
+            }
+        }
+        chunks
+    }
+
+    /// Keeps a host without the key from adding readable backups to an encrypted store.
+    async fn check_encryption(&self) -> Result<(), String> {
+        let marker = self.root.clone().join(ENCRYPTED);
+        let found = self.get(&marker).await.map_err(|error| self.describe_error(&error))?;
+        match (self.cipher.current(), found) {
+            (Some(_), None) => self.put(&marker, Vec::new()).await,
+            (None, Some(_)) => {
+                Err(self.describe_error(&"it is encrypted; set its key_file on every host"))
+            }
+            (Some(_), Some(_)) | (None, None) => Ok(()),
+        }
     }
 
     /// Uploads a chunk, unless it is already stored or being uploaded.
@@ -149,12 +191,19 @@ impl BackupStore {
         self,
         folder: Path,
         index: u64,
-        content: Vec<u8>,
+        (length, extents): (usize, Extents),
         reuse: Arc<Reuse>,
     ) -> Result<(u64, Digest), String> {
-        let (digest, content) = blocking(move || Ok((Digest::of(&content), content))).await?;
+        let cipher = self.cipher.clone();
+        let hash = move || {
+            let content = extents.filled(length);
+            Ok((Digest::of(&content, cipher.current()), content, cipher))
+        };
+        let (digest, content, cipher) = blocking(hash).await?;
         if reuse.claim_upload(digest).await {
-            let packed = blocking(move || Ok(chunks::pack(&content))).await?;
+            let packed =
+                blocking(move || Ok(cipher.seal(&digest.to_string(), chunks::pack(&content))))
+                    .await?;
             self.put(&chunk_path(&folder, digest), packed).await?;
         }
         Ok((index, digest))

@@ -1,5 +1,6 @@
 //! Tests of backup and restore, with a directory and with a mock S3 server.
 
+mod encryption;
 mod faults;
 mod s3;
 mod server;
@@ -90,7 +91,12 @@ fn night(day: u64) -> String {
 
 fn options(url: &str, options: &[(&str, &str)]) -> BackupStoreOptions {
     let options = options.iter().map(|(name, value)| (name.to_string(), value.to_string()));
-    BackupStoreOptions { name: "vault".into(), url: url.into(), options: options.collect() }
+    BackupStoreOptions {
+        name: "vault".into(),
+        url: url.into(),
+        options: options.collect(),
+        key_file: None,
+    }
 }
 
 fn in_directory(directory: &tempfile::TempDir) -> BackupStore {
@@ -346,9 +352,13 @@ async fn damaged_backup_fails_verify_and_restore() {
         let other = bucket.objects.remove(&chunks[0]).unwrap();
         bucket.objects.insert(chunks[1].clone(), other);
     }
-    let expected = "backup volume-1/first is damaged: 1 chunk is missing, 1 is corrupt";
-    assert_eq!(verify(&store, "first").await.unwrap_err(), expected);
-    assert_eq!(load(&store, "first").await.unwrap_err(), expected);
+    let error = verify(&store, "first").await.unwrap_err();
+    assert!(error.ends_with("1 chunk is missing, 1 is corrupt"), "{error}");
+    let marker =
+        server.bucket().objects.keys().find(|key| key.ends_with(".corrupt")).cloned().unwrap();
+    let chunk = &marker[marker.find("chunks/").unwrap()..marker.len() - ".corrupt".len()];
+    assert!(error.contains(&format!("{chunk} at ")), "{error}");
+    assert_eq!(load(&store, "first").await.unwrap_err(), error);
     // The next backup uploads both damaged chunks again, although they have not changed on the
     // disk.
     save(&store, "second", Some("first"), &mut disk, 0).await.unwrap();

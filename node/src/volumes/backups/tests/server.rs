@@ -29,12 +29,9 @@ impl SeaweedFs {
         let user = serde_json::json!({"name": "test", "credentials": keys, "actions": ["Admin"]});
         let users = serde_json::json!({"identities": [user]});
         std::fs::write(directory.path().join("s3.json"), users.to_string()).unwrap();
-        let arguments = "server -dir=. -ip=127.0.0.1 -ip.bind=127.0.0.1 -master.telemetry=false \
-            -master.peers=none -master.volumeSizeLimitMB=64 -volume.max=32 -volume.minFreeSpace=0 \
-            -filer.localSocket=filer.sock -s3 -s3.config=s3.json -s3.localSocket=s3.sock \
-            -s3.port.iceberg=0";
+        let arguments = include_str!("../../../../../tests/suites/seaweedfs-arguments.txt");
         let mut command = Command::new(program);
-        command.args(arguments.split(' ')).current_dir(directory.path()).env_clear();
+        command.args(arguments.split_whitespace()).current_dir(directory.path()).env_clear();
         let (mut ports, mut address) = (Vec::new(), String::new());
         for server in ["master", "volume", "filer", "s3"] {
             let [(http, at), (grpc, grpc_at)] = [reserved_port(), reserved_port()];

@@ -29,6 +29,7 @@ impl Fleet {
         force: bool,
     ) -> Answer {
         let vm = self.touchable(at, id)?;
+        let spec = vm.spec.clone();
         match &vm.state {
             VmState::Removing { .. } => return Err(Rejection::BeingRemoved(id)),
             VmState::Pending { .. } | VmState::Created => self.remove_stored(at, id, None),
@@ -59,6 +60,8 @@ impl Fleet {
             }
         }
         self.end_hold(at, berth_model::Record::ContainerVm(id));
+        // The container may have started before the upgrade, or have received only copies.
+        self.remember_uses(at, &spec, berth_model::Timestamp(0));
         Ok(Change::ContainerChanged { container: id })
     }
 

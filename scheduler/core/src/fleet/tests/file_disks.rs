@@ -18,7 +18,7 @@ use berth_model::{
 const FILES: u8 = 9;
 
 /// Returns a cell with two hosts and the volume of pushed files.
-fn cell() -> Cell {
+pub(super) fn cell() -> Cell {
     let mut cell = Cell::with_volumes(2);
     cell.raise_level(FeatureLevel::FILE_DISKS);
     for n in 1..=2 {
@@ -32,7 +32,7 @@ fn cell() -> Cell {
     cell
 }
 
-fn disk(n: u8, datastore: u8, directory: &str) -> NewVolume {
+pub(super) fn disk(n: u8, datastore: u8, directory: &str) -> NewVolume {
     let mut new = NewVolume { name: format!("{NAME_PREFIX}{n}"), ..shared(n, datastore) };
     new.options.insert(DIRECTORY_OPTION.to_owned(), directory.to_owned());
     new
@@ -40,7 +40,7 @@ fn disk(n: u8, datastore: u8, directory: &str) -> NewVolume {
 
 /// Returns a spec with bind mounts as `SOURCE:PATH[:ro]`, as an API server that knows no file disk
 /// sends them.
-fn binding(binds: &str) -> ContainerSpec {
+pub(super) fn binding(binds: &str) -> ContainerSpec {
     let mount = |bind: &str| match bind.split(':').map(str::to_owned).collect::<Vec<_>>()[..] {
         [ref source, ref path] => {
             Mount::Volume(VolumeMount::of_pushed(volume_id(FILES), source, path.clone(), false))

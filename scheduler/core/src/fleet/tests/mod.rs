@@ -36,6 +36,7 @@ mod system_vms;
 mod tenants;
 mod tokens;
 mod users;
+mod volume_data;
 mod volume_jobs;
 mod volume_schedules;
 mod volumes;

@@ -42,6 +42,7 @@ impl Fleet {
             return Err(Rejection::NoSuchVolume(id));
         }
         check_not_being_overwritten(volume)?;
+        self.check_restored(volume)?;
         if let Some((holder, _)) = self.volume_holders(id).next() {
             let (volume, holder) = (volume.name.clone(), holder.name.clone());
             return Err(Rejection::VolumeHeld { volume, holder });

@@ -100,6 +100,8 @@ impl Fleet {
         if updated == job && snapshots == volume.snapshots {
             return Ok(Change::Nothing);
         }
+        let restored =
+            (is_done && is_overwritten(volume)).then(|| self.restore_source(volume).cloned());
         let (mut job, mut updated) = (job, updated);
         // The job has outlasted a rewind of the cell's time.
         if !updated.state.is_in_progress()
@@ -118,6 +120,9 @@ impl Fleet {
         self.note_job_state(at, id, &job.work, &reported);
         if is_done {
             self.note_backups(at, id, &job);
+        }
+        if let Some(source) = restored {
+            self.finish_restore(at, id, source);
         }
         if self.volume(id).and_then(Volume::datastore) != Some(place) {
             self.update_users_after_move(at, id);

@@ -14,11 +14,13 @@
 //! long operations, and `schedules` the recurring snapshots and backups.
 
 mod backups;
+mod contents;
 mod file_disks;
 mod files;
 pub(super) mod jobs;
 mod missing;
 pub(super) mod mounts;
+mod restores;
 pub(super) mod schedules;
 pub(super) mod server_steps;
 pub(super) mod shared;

@@ -150,6 +150,7 @@ impl Fleet {
         for id in vm.spec.all_volumes() {
             let volume = self.mountable(vm.endpoint(), id)?;
             check_not_being_overwritten(volume)?;
+            self.check_restored(volume)?;
             self.check_one_copy(&Record::Volume(id), &volume.name)?;
         }
         match self.volume_held(vm) {
@@ -198,6 +199,7 @@ impl Fleet {
     /// Marks the spec's planned volumes as ready. Called once the container's process runs, which
     /// proves that their disks exist.
     pub(in crate::fleet) fn mark_volumes_ready(&mut self, at: ApplyContext, spec: &ContainerSpec) {
+        self.remember_uses(at, spec, at.time);
         for id in spec.mounted().into_keys() {
             self.note_disk(at, id, true);
             if self.volume(id).is_some_and(|volume| volume.state == VolumeState::Planned) {

@@ -9,7 +9,9 @@ use crate::fleet::rules::check_selector;
 use crate::fleet::{ApplyContext, Fleet, hash};
 use berth_model::change::{Answer, Change};
 use berth_model::event::Subject;
+use berth_model::placement::rule::Term;
 use berth_model::volume::{MANUAL, SNAPSHOTS_MAX};
+use berth_model::volume_data::{DATA_LABEL, moved_path};
 use berth_model::{ChangedPart, EndpointId, Record, Rejection, VolumeSchedule};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -58,6 +60,31 @@ impl Fleet {
         self.put_volume_schedule((endpoint, name), schedule);
         self.emit_change(at, endpoint, Subject::Endpoint(endpoint), ChangedPart::VolumeSchedules);
         Ok(Change::EndpointConfigured { endpoint })
+    }
+
+    /// Adds the new path of a moved directory to the schedules that name it. They keep the old path,
+    /// which may get new data.
+    pub(super) fn extend_schedules(&mut self, at: ApplyContext, from: &str, to: &str) {
+        let all = self.volume_schedules.clone();
+        for (key, old) in all.into_iter().filter(|it| it.0.0 == at.endpoint) {
+            let mut new = VolumeSchedule::clone(&old);
+            for term in &mut new.selector.terms {
+                if let Term::In(label, names) = term
+                    && label == DATA_LABEL
+                {
+                    names.extend(names.clone().iter().map(|it| moved_path(it, from, to)));
+                }
+            }
+            if new != *old && check_schedule(&new).is_ok() {
+                self.put_volume_schedule(key, Some(new));
+                self.emit_change(
+                    at,
+                    at.endpoint,
+                    Subject::Endpoint(at.endpoint),
+                    ChangedPart::VolumeSchedules,
+                );
+            }
+        }
     }
 
     /// Removes all schedules of a deleted endpoint.

@@ -174,3 +174,39 @@ fn encodings_of_service_settings_and_events_are_stable() {
     );
     expect!["1c01011d01020000001e01031f21200404040404200505050505050505050505050505050500000000746d706c0000000000000006010161016205200707070707070707070707070707070707070707070707070707070707070707016301"].assert_eq(&hex(&encode(&all)));
 }
+
+#[test]
+fn encodings_for_the_data_on_volumes_are_stable() {
+    use berth_model::volume_data::{
+        Contents, DataCommand::*, DataUse, RestoreSource, RestoreTarget::*,
+    };
+    let text = || "a".to_owned();
+    let used = DataUse { project: Some(text()), checkout: None, path: Some("/b".to_owned()) };
+    let commands = [
+        StartJobs {
+            volumes: [volume_id(1)].into(),
+            work: VolumeWork::DropSnapshot { name: text() },
+        }
+        .into(),
+        super::super::volume_data::restore([
+            Existing(volume_id(1)),
+            Relocated(volume_id(2), store_id(3)),
+        ]),
+        MovePath { from: text(), to: String::new() }.into(),
+        ForgetPaths(vec![text()]).into(),
+    ];
+    let contents = Contents {
+        uses: vec![(used.clone(), Timestamp(4))],
+        restored: [(text(), Some(Timestamp(5)))].into(),
+    };
+    let source = RestoreSource {
+        endpoint: ENDPOINT,
+        skips_damaged: true,
+        directories: vec![text()],
+        uses: vec![used],
+        labels: labels("c=d"),
+    };
+    let settings =
+        [Setting::Contents(contents.into()), Setting::Restoring((Timestamp(6), source).into())];
+    expect!["5f04000110010101010101010101010101010101010101615f040102001001010101010101010101010101010101057661756c7403612f62fd0000008002000000100101010101010101010101010101010100000001036170700264620210020202020202020202020202020202021003030303030303030303030303030303057661756c7403612f62fd0000008002000000100101010101010101010101010101010100000001036170700264625f04020161005f040301016122010101610001022f620401016101052306100101010101010101010101010101010101010161010101610001022f620101630164"].assert_eq(&hex(&encode(&(commands, settings))));
+}

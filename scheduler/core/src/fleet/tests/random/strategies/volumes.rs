@@ -4,6 +4,7 @@ use super::*;
 use crate::fleet::Fleet;
 use berth_model::command::NewVolume;
 use berth_model::volume::DEFAULT_STORE;
+use berth_model::volume_data::{DataCommand, RestoreTarget};
 use berth_model::{JobReport, JobState, VolumeSchedule, VolumeSnapshot, VolumeWork};
 
 pub fn volume_commands() -> impl Strategy<Value = CommandBody> {
@@ -62,11 +63,19 @@ fn job_commands() -> impl Strategy<Value = CommandBody> {
         Just(JobState::Done { note: String::new() }),
         Just(JobState::Failed { why: "x".to_owned() }),
     ];
+    let target = (0..3, 0..4_u8, store()).prop_map(|(kind, n, to)| match kind {
+        0 => RestoreTarget::Existing(volume_id(n)),
+        1 => RestoreTarget::New(Box::new(new_volume(n, to))),
+        _ => RestoreTarget::Relocated(volume_id(n), store_id(to)),
+    });
     prop_oneof![
-        1 => (id.clone(), work).prop_map(|(id, work)| {
+        1 => prop::collection::vec(target, 1..3).prop_map(crate::fleet::tests::volume_data::restore),
+        1 => (prop::collection::btree_set(id.clone(), 1..3), work.clone())
+            .prop_map(|(volumes, work)| DataCommand::StartJobs { volumes, work }.into()),
+        3 => (id.clone(), work).prop_map(|(id, work)| {
             CommandBody::StartVolumeJob { id, work: Box::new(work) }
         }),
-        1 => (id, state, any::<bool>()).prop_map(|(id, state, lists_snapshots)| {
+        4 => (id, state, any::<bool>()).prop_map(|(id, state, lists_snapshots)| {
             let report = Box::new(JobReport { state, snapshots: lists_snapshots.then(Vec::new) });
             CommandBody::TellVolumeJob { id, since: Timestamp(0), report }
         }),

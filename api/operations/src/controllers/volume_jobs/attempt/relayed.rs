@@ -23,7 +23,8 @@ pub(super) async fn run(
     let (disk, token) =
         (StoredDisk::Volume(Box::new(volume.clone())), format!("job {} {}", since.0, epoch.0));
     let is_wanted = |fleet: &Fleet| {
-        let current = fleet.volume(id).and_then(|it| super::order(fleet, it, Some(order.host)));
+        let current =
+            fleet.volume(id).and_then(|it| super::super::order(fleet, it, Some(order.host)));
         current.as_ref() == Some(order)
     };
     let (progress, mut updates) = watch::channel((Bytes::ZERO, Bytes::ZERO));

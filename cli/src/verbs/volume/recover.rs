@@ -1,0 +1,163 @@
+//! `berth datastore recover`: replaces a lost datastore with the newest backups of its volumes.
+//!
+//! Guarantees: it deletes no file on the lost datastore, and can be repeated.
+
+use super::data;
+use crate::verbs::connection::Connection;
+use crate::verbs::rejection::with_host_reasons;
+use anyhow::{Context, Result, ensure};
+use berth_cli_base::{pages, progress};
+use berth_client::view::{
+    DataJob, DataJobRequest, DataJobView, DataJobsView, DatastoreChange, EndpointPolicyPatch,
+    RestoreOptions, SYSTEM_ENDPOINT, VolumeStoreRequest,
+};
+use berth_client::{Client, WriteOptions};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Replace a lost datastore, and restore its volumes from their newest backups.
+///
+/// Points its volume stores to another datastore, and removes the containers whose own disk was on it.
+/// Without --yes, only shows the plan.
+#[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "Examples:\n  berth datastore recover ssd-1 --to ssd-2 --from vault --yes")]
+pub struct Arguments {
+    /// Name or ID of the lost datastore.
+    datastore: String,
+    /// Name or ID of the datastore that replaces it.
+    #[arg(long, value_name = "DATASTORE")]
+    to: String,
+    /// Backup store that contains the backups.
+    #[arg(long, value_name = "STORE")]
+    from: String,
+    /// Confirm that the datastore is lost, with all data that is newer than the backups.
+    #[arg(long)]
+    yes: bool,
+    /// Accept backups that are damaged, or not from one instant.
+    #[arg(long)]
+    partial: bool,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+pub async fn run(
+    Arguments { datastore, to, from, yes, partial, connection }: Arguments,
+) -> Result<()> {
+    let client = connection.client()?;
+    let (lost, to) = (client.datastore(&datastore).await?.name, client.datastore(&to).await?.name);
+    let contents = client.datastore_drain(&lost).await?;
+    let endpoints = pages::all(async |query| client.endpoints(&query).await).await?;
+    let endpoints =
+        Vec::from_iter(endpoints.into_iter().map(|it| it.name).filter(|it| it != SYSTEM_ENDPOINT));
+    let restore = async |endpoint: &str, dry_run| {
+        let mut options = RestoreOptions::default();
+        (options.datastore, options.dry_run, options.partial) =
+            (Some(to.clone()), dry_run, partial);
+        let request = DataJobRequest {
+            data: format!("datastore:{lost}"),
+            job: DataJob::Restore { store: from.clone(), options },
+        };
+        let started = with_host_reasons(
+            client.start_data_jobs(endpoint, &request, &WriteOptions::NONE).await,
+        );
+        started.with_context(|| format!("cannot restore the volumes of endpoint {endpoint}"))
+    };
+    let restore_all = async |dry_run: bool| {
+        let mut all = DataJobsView::default();
+        for endpoint in &endpoints {
+            let DataJobsView { mut jobs, warnings, .. } = match restore(endpoint, dry_run).await {
+                Err(error) if !dry_run => {
+                    let mut failed = DataJobView::default();
+                    (failed.data, failed.error) = (endpoint.clone(), Some(format!("{error:#}")));
+                    all.jobs.push(failed);
+                    continue;
+                }
+                started => started?,
+            };
+            jobs.iter_mut().for_each(|it| it.data = format!("{endpoint}: {}", it.data));
+            all.jobs.extend(jobs);
+            all.warnings.extend(warnings.iter().map(|it| format!("{endpoint}: {it}")));
+        }
+        anyhow::Ok(all)
+    };
+    // The dry run also fails if the datastore is not lost.
+    let plan = restore_all(true).await?;
+    if !yes {
+        contents
+            .container_vms
+            .iter()
+            .for_each(|it| progress::line(&format!("would remove container {it}")));
+        data::finish(&client, plan, false, connection.output).await?;
+        anyhow::bail!(
+            "nothing was changed; if {lost} is lost for good, repeat the command with --yes"
+        );
+    }
+    client
+        .patch_datastore(&lost, &DatastoreChange { maintenance: true }, &WriteOptions::NONE)
+        .await?;
+    for endpoint in &endpoints {
+        redirect_stores(&client, endpoint, &lost, &to).await?;
+    }
+    for name in BTreeSet::from_iter(&contents.container_vms) {
+        match client
+            .delete_container_vm(name, &WriteOptions { force: true, ..WriteOptions::NONE })
+            .await
+        {
+            Ok(()) => progress::line(&format!("removed container {name}")),
+            Err(error) if error.problem().is_some_and(|it| it.status == 404) => {}
+            Err(error) => {
+                progress::line(&format!("warning: container {name} was not removed: {error}"))
+            }
+        }
+    }
+    // A container holds its volumes until its host has stopped it.
+    let stopped = async {
+        for listed in &contents.volumes {
+            while client.volume(&listed.volume).await.is_ok_and(|it| it.holder.is_some()) {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        }
+    };
+    let _ = tokio::time::timeout(REMOVAL_TIMEOUT, stopped).await;
+    contents
+        .images
+        .iter()
+        .for_each(|it| progress::line(&format!("warning: pull, build or load image {it} again")));
+    data::finish(&client, restore_all(false).await?, true, connection.output).await?;
+    let left = Vec::from_iter(
+        client.datastore_drain(&lost).await?.volumes.into_iter().map(|it| it.volume),
+    );
+    ensure!(
+        left.is_empty(),
+        "these volumes have no backup in {from}; use another store, or `berth volume forget`: {}",
+        left.join(", ")
+    );
+    Ok(())
+}
+
+async fn redirect_stores(client: &Client, endpoint: &str, lost: &str, to: &str) -> Result<()> {
+    if client.endpoint(endpoint).await?.image_store.as_deref() == Some(lost) {
+        let mut patch = EndpointPolicyPatch::default();
+        patch.image_store = Some(Some(to.to_owned()));
+        client.patch_endpoint_policy(endpoint, &patch, &WriteOptions::NONE).await?;
+    }
+    let stores = pages::all(async |query| client.volume_stores(endpoint, &query).await).await?;
+    for store in stores.into_iter().filter(|it| it.datastore.as_deref() == Some(lost)) {
+        let request = VolumeStoreRequest {
+            datastore: Some(to.to_owned()),
+            folder: store.folder,
+            capacity_bytes: Some(store.capacity_bytes),
+            quota_bytes: store.quota_bytes,
+            ..VolumeStoreRequest::default()
+        };
+        client.set_volume_store(endpoint, &store.label, &request, &WriteOptions::NONE).await?;
+        progress::line(&format!(
+            "volume store {} of endpoint {endpoint} is now on {to}",
+            store.label
+        ));
+    }
+    Ok(())
+}
