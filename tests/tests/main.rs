@@ -35,6 +35,7 @@ mod placement_api;
 mod preload;
 mod process_kills;
 mod programs;
+mod project_backups;
 mod projects;
 mod pushed_files;
 mod random_user;

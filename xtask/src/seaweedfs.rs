@@ -12,7 +12,7 @@ use crate::conda;
 /// their own copy.
 pub const VARIABLE: &str = "SEAWEEDFS";
 const VERSION: &str = "4.18";
-/// The only test that needs SeaweedFS.
+/// The only unit test that needs SeaweedFS.
 pub const TEST: &str = "berth-node volumes::backups::tests::server::\
                         backup_lifecycle_works_on_seaweedfs";
 

@@ -207,7 +207,10 @@ fn run(
                     crate::conda::program(&Cache::open()?, "traefik", "3.7.1", "traefik")?;
                 environment.push(("BERTH_TRAEFIK".to_owned(), program.into()));
             }
-            if selected.contains(seaweedfs::TEST) {
+            if selected
+                .iter()
+                .any(|test| test == seaweedfs::TEST || test.contains(" project_backups::"))
+            {
                 let program = seaweedfs::prepare(&Cache::open()?)?;
                 environment.push((seaweedfs::VARIABLE.to_owned(), program.into()));
             }

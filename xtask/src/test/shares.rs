@@ -82,7 +82,7 @@ pub static SHARES: [Share; 12] = [
         name: "recovery",
         minutes: 15,
         parts: &[tests("recovery", "", Tests::Listed(RECOVERY))],
-        covers: "restore recover replaced_disk snapshot tests/releases/",
+        covers: "restore recover backups replaced_disk snapshot tests/releases/",
         required_by: "",
     },
     Share {
@@ -173,8 +173,12 @@ pub const API: &[&str] = &["generated_clients::clients_pass", "placement_api::"]
 /// The tests that run a Docker Engine in a guest.
 const ENGINES: &[&str] = &["builds::", "compose_data::project_in_a_pod"];
 
-const RECOVERY: &[&str] =
-    &["accidents::disks_", "random_user::restore::", "released_state::cell_starts_from"];
+const RECOVERY: &[&str] = &[
+    "accidents::disks_",
+    "project_backups::",
+    "random_user::restore::",
+    "released_state::cell_starts_from",
+];
 
 /// The tests of other shares that use QEMU's block jobs or migration. They run again on QEMU 10.
 pub const ON_QEMU_10: &[&str] =
