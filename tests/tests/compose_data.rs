@@ -311,6 +311,8 @@ impl Project {
         self.ok("compose down -t 0");
         assert_eq!(self.docker.ok(&["ps", "-aq"]), "");
         self.write("compose.yaml", &self.read("compose.yaml").replace("pod: true", "pod: false"));
+        assert!(self.berth("compose up -d").stderr.contains("berth compose --leave-pod up"));
+        self.write("compose.yaml", &self.read("compose.yaml").replace("x-berth", "x-other"));
         assert_eq!(self.ok("compose run --rm -T worker cat /work/row"), "kept");
 
         claim("down -v also removes the pod's volume");
