@@ -97,12 +97,13 @@ fn new_cell_restores_each_project_from_s3_with_one_command() {
 }
 
 impl<'a> Site<'a> {
-    /// Starts a cell whose nodes have the encrypted backup store `vault`.
+    /// Starts a cell whose nodes have the encrypted backup store `vault`. In namespaces, they could not reach it.
     fn up(name: &str, port_base: u16, home: &'a Path) -> Site<'a> {
         let cell = Cell::up_with(
             name,
             port_base,
-            &[&["--replicas", "1", "--hosts", "2"], few_starts()].concat(),
+            &[&["--replicas", "1", "--hosts", "2", "--isolation", "processes"], few_starts()]
+                .concat(),
         );
         let (site, key) = (Site { docker: cell.docker(1), cell, home }, home.join("vault.keys"));
         if !key.exists() {
