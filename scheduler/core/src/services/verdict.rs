@@ -127,11 +127,11 @@ impl<'a> Planner<'a> {
                         || is_first && matches!(vm.state, VmState::Starting { .. }))
             }
             None => {
+                // A blocked failover records no refusal.
                 is_first
                     && matches!(vm.state, VmState::Pending { .. } | VmState::Waiting { .. })
                     && refusal(vm).is_none()
- // A blocked failover records no refusal.
- && !self.fleet.is_recovering(vm.id)
+                    && !self.fleet.is_recovering(vm.id)
             }
         }
     }
