@@ -120,6 +120,12 @@ impl Node {
         Node { host, fake, tasks: vec![session.abort_handle(), streams.abort_handle()] }
     }
 
+    /// Makes the node unreachable for streams, while its session stays open.
+    pub fn close_stream_port(&self) {
+        self.tasks[1].abort();
+        self.fake.cut_streams();
+    }
+
     /// Simulates `kill -9` of the node by dropping its session and streams.
     pub fn kill(&self) {
         for task in &self.tasks {

@@ -96,6 +96,25 @@ fn pull_streams_progress_and_records_image() {
 }
 
 #[test]
+fn image_requests_pass_a_dead_host_that_still_counts_as_connected() {
+    with_cell(3, |cell| async move {
+        cell.nodes[..2].iter().for_each(node::Node::close_stream_port);
+        for name in ["a", "b", "c", "d"] {
+            cell.load_busybox().await;
+            cell.post(&format!("/images/create?fromImage={name}&tag=1"))
+                .await
+                .expect_text(200, "Digest");
+            cell.post(&format!("/images/create?fromSrc=-&repo={name}&message={name}"))
+                .await
+                .expect_text(200, "sha256:");
+            assert_eq!(cell.get(&format!("/images/get?names={name}:1")).await.status, 200);
+        }
+        cell.nodes[2].close_stream_port();
+        cell.post("/images/create?fromImage=a&tag=1").await.expect_text(503, "cannot be reached");
+    });
+}
+
+#[test]
 fn image_search_uses_registry_named_in_search_term() {
     with_cell(1, |cell| async move {
         // The header is the base64 encoding of `{"username":"ann"}`.

@@ -170,13 +170,23 @@ pub fn host_matching<'a>(
 
 /// Like [`host_matching`], for the given hosts.
 pub fn host_among<'a>(hosts: impl Iterator<Item = &'a Host>, purpose: &str) -> Option<&'a Host> {
-    let rank = |host: &&Host| -> [u8; 32] {
-        let mut hash = Sha256::new();
-        hash.update(host.id.as_bytes());
-        hash.update(purpose);
-        hash.finalize().into()
-    };
-    hosts.filter(|host| is_in_service(host)).max_by_key(rank)
+    hosts.filter(|host| is_in_service(host)).max_by_key(|host| rank(host, purpose))
+}
+
+/// Returns the choice of [`host_among`], and then the hosts to try if that one is down.
+pub(crate) fn candidates_among<'a>(
+    hosts: impl Iterator<Item = &'a Host>,
+    purpose: &str,
+) -> Vec<Host> {
+    const CANDIDATES_MAX: usize = 3;
+    let mut all = Vec::from_iter(hosts.filter(|host| is_in_service(host)));
+    all.sort_by_cached_key(|host| (std::cmp::Reverse(rank(host, purpose)), host.id));
+    all.dedup_by_key(|host| host.id);
+    all.into_iter().take(CANDIDATES_MAX).cloned().collect()
+}
+
+fn rank(host: &Host, purpose: &str) -> [u8; 32] {
+    Sha256::new().chain_update(host.id.as_bytes()).chain_update(purpose).finalize().into()
 }
 
 /// Whether the host is connected and not in maintenance.

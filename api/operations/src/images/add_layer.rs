@@ -1,6 +1,6 @@
 //! Creates an image by adding one layer, which a node with the lower layers receives as a stream.
 
-use super::{Committer, format_id, host_on, image_store};
+use super::{Committer, format_id, hosts_on, image_store, open_on};
 use crate::controllers::image_gc;
 use crate::streams::{StreamChunk, StreamError, StreamReceiver, StreamSender};
 use crate::{Context, OperationError};
@@ -24,10 +24,10 @@ pub async fn import(
     let document = image_config::imported(metadata)?;
     let view = context.view().await?;
     let datastore = image_store(&view)?;
-    let host = host_on(&view.fleet, &[datastore], &document)?.clone();
+    let hosts = hosts_on(&view.fleet, datastore, &document)?;
     let recipe = ImageRecipe { datastore, endpoint: view.endpoint, document, references };
     let committer = Committer::new(context, view.endpoint);
-    let loaded = build_image(&committer, &host, recipe, layer).await?;
+    let loaded = build_image(&committer, &hosts, recipe, layer).await?;
     let (id, references) = (loaded.id, loaded.references.clone());
     committer.record(datastore, loaded).await?;
     committer.publish_tags(id, references).await;
@@ -38,13 +38,13 @@ pub async fn import(
 /// Streams the layer to the node and waits for the resulting image.
 pub(super) async fn build_image(
     committer: &Committer,
-    host: &Host,
+    hosts: &[Host],
     recipe: ImageRecipe,
     mut layer: Layer<'_>,
 ) -> Result<LoadedImage, OperationError> {
     let request = StreamRequest::MakeImage(Box::new(recipe));
     let (mut sender, mut receiver): (StreamSender, StreamReceiver) =
-        committer.context.operations.streams.open(host, request).await?.split();
+        open_on(&committer.context, hosts, |_| request.clone()).await?.split();
     let sending = async {
         while let Some(chunk) = layer.try_next().await? {
             if sender.data(&chunk).await.is_err() {

@@ -1,7 +1,7 @@
 //! Creates an image from the changes in a container's file system.
 
 use super::add_layer::build_image;
-use super::{Committer, datastore_of, format_id, host_on};
+use super::{Committer, datastore_of, format_id, hosts_on};
 use crate::containers::guest_operations;
 use crate::streams::{StreamChunk, StreamReceiver, StreamSender};
 use crate::{Context, OperationError, Target};
@@ -36,7 +36,7 @@ pub async fn commit(
     })?;
     let document = image_config::committed(image, (vm.id, config), overrides, &metadata)?;
     let datastore = datastore_of(&view.fleet, image)?;
-    let host = host_on(&view.fleet, &[datastore], target.name)?.clone();
+    let hosts = hosts_on(&view.fleet, datastore, target.name)?;
     let recipe = ImageRecipe { datastore, endpoint: view.endpoint, document, references };
     let freeze = pause && matches!(vm.state, VmState::Running { .. }) && !vm.is_paused();
     let committer = Committer::new(context, view.endpoint);
@@ -49,7 +49,7 @@ pub async fn commit(
         context.publish_event(vm, DockerAction::Paused).await;
     }
     let layer = stream::try_unfold(changes.split(), next_chunk);
-    let loaded = build_image(&committer, &host, recipe, layer.boxed()).await;
+    let loaded = build_image(&committer, &hosts, recipe, layer.boxed()).await;
     if freeze {
         context.publish_event(vm, DockerAction::Unpaused).await;
     }

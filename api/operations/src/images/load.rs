@@ -1,6 +1,6 @@
 //! Loads images: streams an archive to a node that can access the image store.
 
-use super::{Committer, format_id, host_on, image_store};
+use super::{Committer, format_id, hosts_on, image_store, open_on};
 use crate::controllers::image_gc;
 use crate::streams::{StreamChunk, StreamError, StreamReceiver, StreamSender};
 use crate::{Context, OperationError};
@@ -37,9 +37,9 @@ pub async fn open(
     let datastore = image_store(&view)?;
     // The archive's image names are not known yet and cannot determine the host, so pick a random
     // host that reaches the datastore.
-    let host = host_on(&view.fleet, &[datastore], &rand::rng().random::<u64>().to_string())?;
+    let hosts = hosts_on(&view.fleet, datastore, &rand::rng().random::<u64>().to_string())?;
     let request = StreamRequest::LoadImages { datastore, endpoint: view.endpoint };
-    let (sender, receiver) = context.operations.streams.open(host, request).await?.split();
+    let (sender, receiver) = open_on(context, &hosts, |_| request.clone()).await?.split();
     let (committer, feeding) =
         (Committer::new(context, view.endpoint), Some(tokio::spawn(feed(sender, archive))));
     let action = DockerAction::Loaded;

@@ -19,33 +19,47 @@ pub mod registry;
 pub mod remove;
 pub mod save;
 
-use crate::controllers::{host_among, host_matching, is_in_service};
+use crate::controllers::{candidates_among, is_in_service};
+use crate::streams::NodeStream;
 use crate::{Context, OperationError, View};
 use berth_model::command::{CommandBody, NewImage};
-use berth_model::stream::LoadedImage;
+use berth_model::stream::{LoadedImage, StreamRequest};
 use berth_model::{
     DatastoreId, DockerAction, DockerEventBody, DockerEventSubject, EndpointId, Host, ImageId,
 };
 use berth_scheduler::Fleet;
 
-/// Returns a connected host that reaches all `datastores`. The choice is deterministic for a given
+/// Returns connected hosts that reach the datastore. Their order is deterministic for a given
 /// `purpose` and set of hosts, so operations on the same object run on the same host.
-pub fn host_on<'a>(
-    fleet: &'a Fleet,
-    datastores: &[DatastoreId],
+fn hosts_on(
+    fleet: &Fleet,
+    datastore: DatastoreId,
     purpose: &str,
-) -> Result<&'a Host, OperationError> {
-    let reaches = |host: &Host| datastores.iter().all(|id| host.facts.datastores.contains_key(id));
-    let host = match datastores.first() {
-        Some(first) => host_among(fleet.hosts_at(*first).filter(|host| reaches(host)), purpose),
-        None => host_matching(fleet, purpose, reaches),
-    };
-    host.ok_or_else(|| {
-        OperationError::unavailable(
-            "no connected host can access the image store; check that a node \
-             is running",
-        )
-    })
+) -> Result<Vec<Host>, OperationError> {
+    let hosts = candidates_among(fleet.hosts_at(datastore), purpose);
+    if hosts.is_empty() { Err(no_host()) } else { Ok(hosts) }
+}
+
+/// Opens a stream to the first of the hosts that is not down.
+async fn open_on(
+    context: &Context,
+    hosts: &[Host],
+    request: impl Fn(&Host) -> StreamRequest,
+) -> Result<NodeStream, OperationError> {
+    let mut failure = no_host();
+    for host in hosts {
+        match context.operations.streams.open(host, request(host)).await {
+            Err(error) if error.is_host_down() => failure = error.into(),
+            opened => return Ok(opened?),
+        }
+    }
+    Err(failure)
+}
+
+fn no_host() -> OperationError {
+    OperationError::unavailable(
+        "no connected host can access the image store; check that a node is running",
+    )
 }
 
 /// Returns the datastore for an endpoint's new images: the configured image store, or else the

@@ -1,6 +1,6 @@
 //! Pulls an image: a node that reaches the image store fetches the image.
 
-use super::{Committer, check_allowed, host_on, image_store};
+use super::{Committer, check_allowed, hosts_on, image_store, open_on};
 use crate::controllers::image_gc;
 use crate::streams::{StreamChunk, StreamError, StreamReceiver, StreamSender};
 use crate::{Context, OperationError};
@@ -54,7 +54,7 @@ pub async fn open(
     }
     // Pulls of the same image name go to the same host, so that its node can deduplicate concurrent
     // downloads.
-    let host = host_on(&view.fleet, &[datastore], &name)?;
+    let hosts = hosts_on(&view.fleet, datastore, &name)?;
     let existing = view
         .fleet
         .images_of(view.endpoint)
@@ -72,13 +72,13 @@ pub async fn open(
     let order =
         PullOrder { datastore, endpoint: view.endpoint, repository, wanted: selector, credentials };
     let request = StreamRequest::PullImages(Box::new(order.clone()));
-    let (sender, receiver) = context.operations.streams.open(host, request).await?.split();
+    let (sender, receiver) = open_on(context, &hosts, |_| request.clone()).await?.split();
     Ok(Pull {
         committer: Committer::new(context, view.endpoint),
         datastore,
         receiver,
         _open: sender,
-        retry: Some((host.clone(), order)),
+        retry: Some((hosts, order)),
         path,
         name,
         display_name,
@@ -134,9 +134,9 @@ pub struct Pull {
     receiver: StreamReceiver,
     /// Keeps the stream open. The node treats a dropped sender as a client disconnect.
     _open: StreamSender,
-    /// The host and pull request to use for a single retry, if the first attempt finds the
+    /// The hosts and pull request to use for a single retry, if the first attempt finds the
     /// datastore full.
-    retry: Option<(Host, PullOrder)>,
+    retry: Option<(Vec<Host>, PullOrder)>,
     /// Repository path within the registry.
     pub path: String,
     name: String,
@@ -191,14 +191,14 @@ impl Pull {
 
     /// Frees as much datastore space as possible and retries the pull. Retries only once.
     async fn try_again(&mut self, reason: String) -> Result<(), OperationError> {
-        let Some((host, order)) = self.retry.take() else {
+        let Some((hosts, order)) = self.retry.take() else {
             return Err(StreamError::Failed(reason).into());
         };
         tracing::info!(reason, "freeing datastore space for an image pull");
-        let operations = &self.committer.context.operations;
-        image_gc::free_space(&operations.controllers, self.datastore).await;
+        let context = &self.committer.context;
+        image_gc::free_space(&context.operations.controllers, self.datastore).await;
         let request = StreamRequest::PullImages(Box::new(order));
-        (self._open, self.receiver) = operations.streams.open(&host, request).await?.split();
+        (self._open, self.receiver) = open_on(context, &hosts, |_| request.clone()).await?.split();
         Ok(())
     }
 

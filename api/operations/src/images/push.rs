@@ -1,6 +1,6 @@
 //! Pushes images: a node that has the image's layers uploads the layers that the registry lacks.
 
-use super::{Committer, check_allowed, datastore_of, host_on};
+use super::{Committer, check_allowed, datastore_of, hosts_on, open_on};
 use crate::streams::{StreamChunk, StreamReceiver, StreamSender};
 use crate::{Context, OperationError, View};
 use berth_docker_notation::container::removal::name_of;
@@ -72,9 +72,9 @@ fn order(
     image: &Image,
     tag: String,
     credentials: &Credentials,
-) -> Result<(Host, PushOrder), OperationError> {
+) -> Result<(Vec<Host>, PushOrder), OperationError> {
     let datastore = datastore_of(&view.fleet, image)?;
-    let host = host_on(&view.fleet, &[datastore], &repository.name)?.clone();
+    let hosts = hosts_on(&view.fleet, datastore, &repository.name)?;
     let order = PushOrder {
         datastore,
         image: image.id,
@@ -83,7 +83,7 @@ fn order(
         related: related(view, repository, image),
         credentials: credentials.clone(),
     };
-    Ok((host, order))
+    Ok((hosts, order))
 }
 
 /// Returns at most one repository path: the repository in the destination registry, other than
@@ -111,7 +111,7 @@ pub struct Push {
     repository: Option<String>,
     missing: Option<String>,
     /// Pending pushes, one per tag.
-    waiting: VecDeque<(Host, PushOrder)>,
+    waiting: VecDeque<(Vec<Host>, PushOrder)>,
     current: Option<ActivePush>,
 }
 
@@ -135,12 +135,12 @@ impl Push {
         }
         loop {
             let Some(current) = &mut self.current else {
-                let Some((host, order)) = self.waiting.pop_front() else {
+                let Some((hosts, order)) = self.waiting.pop_front() else {
                     return Ok(None);
                 };
                 let (tag, image) = (order.tag.clone(), order.image);
                 let request = StreamRequest::PushImage(Box::new(order));
-                let opened = self.committer.context.operations.streams.open(&host, request).await?;
+                let opened = open_on(&self.committer.context, &hosts, |_| request.clone()).await?;
                 let (sender, receiver) = opened.split();
                 self.current = Some(ActivePush { receiver, _open: sender, tag, image });
                 continue;

@@ -1,6 +1,6 @@
 //! Queries a registry through a node, if the endpoint may use that registry.
 
-use super::{check_allowed, host_on, image_store};
+use super::{check_allowed, hosts_on, image_store, open_on};
 use crate::streams::{StreamChunk, StreamError};
 use crate::{Context, OperationError, View};
 use berth_docker_notation::image::reference::{self, Reference};
@@ -87,8 +87,8 @@ async fn query(
 ) -> Result<Option<StreamChunk>, OperationError> {
     check_allowed(&context.registries().await?, registry)?;
     let view = context.view().await?;
-    let host = host_on(&view.fleet, &[image_store(&view)?], registry)?;
-    let (_open, mut receiver) = context.operations.streams.open(host, request).await?.split();
+    let hosts = hosts_on(&view.fleet, image_store(&view)?, registry)?;
+    let (_open, mut receiver) = open_on(context, &hosts, |_| request.clone()).await?.split();
     let mut found = None;
     loop {
         match receiver.next().await {

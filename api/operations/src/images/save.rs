@@ -1,9 +1,9 @@
 //! Saves images: one archive of any number of images, from a node that can access all of them. If
 //! no node can, the images are first copied to one datastore.
 
-use super::{Committer, datastore_of, format_id};
+use super::{Committer, datastore_of, format_id, open_on};
 use crate::containers::download::{Chunks, send_archive};
-use crate::controllers::host_among;
+use crate::controllers::candidates_among;
 use crate::{Context, OperationError, View};
 use berth_docker_notation::container::removal::name_of;
 use berth_docker_notation::image::platform;
@@ -33,30 +33,28 @@ pub async fn save(
         }
     }
     let purpose = names.join(" ");
-    let (fleet, endpoint) = (&view.fleet, view.endpoint);
-    let (host, datastores) = match host_reaching_all(fleet, endpoint, &order, &purpose) {
-        Some((host, datastores)) => (host.clone(), datastores),
-        None => {
-            let images: Vec<&Image> = selected.values().map(|(image, _)| *image).collect();
-            copy_to_one_datastore(context, fleet, &images).await?;
-            let fleet = context.view().await?.fleet;
-            let found = host_reaching_all(&fleet, endpoint, &order, &purpose);
-            let found = found.map(|(host, datastores)| (host.clone(), datastores));
-            found.ok_or_else(|| {
-                OperationError::unavailable(
-                    "no connected host can access all of these images; save them one by one",
-                )
-            })?
-        }
+    let (mut fleet, endpoint) = (view.fleet.clone(), view.endpoint);
+    let mut hosts = hosts_reaching_all(&fleet, endpoint, &order, &purpose);
+    if hosts.is_empty() {
+        let images: Vec<&Image> = selected.values().map(|(image, _)| *image).collect();
+        copy_to_one_datastore(context, &fleet, &images).await?;
+        fleet = context.view().await?.fleet;
+        hosts = hosts_reaching_all(&fleet, endpoint, &order, &purpose);
+    }
+    if hosts.is_empty() {
+        return Err(OperationError::unavailable(
+            "no connected host can access all of these images; save them one by one",
+        ));
+    }
+    let request = |host: &Host| {
+        let saved = order.iter().filter_map(|id| {
+            let tags = selected.get(id)?.1.iter().cloned().collect();
+            Some(SavedImage { id: *id, datastore: copy_at(&fleet, endpoint, *id, host)?, tags })
+        });
+        StreamRequest::SaveImages { images: saved.collect() }
     };
-    let saved = order.iter().zip(datastores).filter_map(|(id, datastore)| {
-        let tags = selected.get(id)?.1.iter().cloned().collect();
-        Some(SavedImage { id: *id, datastore, tags })
-    });
-    let images: Vec<SavedImage> = saved.collect();
     let ids: Vec<String> = order.iter().map(|id| format_id(*id)).collect();
-    let stream =
-        context.operations.streams.open(&host, StreamRequest::SaveImages { images }).await?;
+    let stream = open_on(context, &hosts, request).await?;
     let committer = Committer::new(context, view.endpoint);
     for id in ids {
         committer.publish_event(id.clone(), id, DockerAction::Saved).await;
@@ -64,25 +62,23 @@ pub async fn save(
     Ok(send_archive(stream))
 }
 
-/// Returns a host that can reach all `images`, and the datastore on which that host finds each
-/// image.
-fn host_reaching_all<'a>(
-    fleet: &'a Fleet,
+fn hosts_reaching_all(
+    fleet: &Fleet,
     endpoint: EndpointId,
     images: &[ImageId],
     purpose: &str,
-) -> Option<(&'a Host, Vec<DatastoreId>)> {
-    let on = |host: &Host| -> Option<Vec<DatastoreId>> {
-        let found = |id: &ImageId| {
-            let mut datastores = fleet.image(endpoint, *id)?.datastores.iter();
-            datastores.find(|id| host.facts.datastores.contains_key(*id)).copied()
-        };
-        images.iter().map(found).collect()
-    };
-    let first = fleet.image(endpoint, *images.first()?)?;
-    let hosts = first.datastores.iter().flat_map(|id| fleet.hosts_at(*id));
-    let host = host_among(hosts.filter(|host| on(host).is_some()), purpose)?;
-    Some((host, on(host)?))
+) -> Vec<Host> {
+    let first = images.first().and_then(|id| fleet.image(endpoint, *id));
+    let hosts = first.into_iter().flat_map(|it| &it.datastores).flat_map(|id| fleet.hosts_at(*id));
+    let reaches_all =
+        |host: &&Host| images.iter().all(|id| copy_at(fleet, endpoint, *id, host).is_some());
+    candidates_among(hosts.filter(reaches_all), purpose)
+}
+
+/// Returns the datastore on which the host finds the image.
+fn copy_at(fleet: &Fleet, endpoint: EndpointId, id: ImageId, host: &Host) -> Option<DatastoreId> {
+    let mut datastores = fleet.image(endpoint, id)?.datastores.iter();
+    datastores.find(|id| host.facts.datastores.contains_key(*id)).copied()
 }
 
 /// Copies the images to the datastore that holds the largest image.

@@ -74,6 +74,20 @@ pub enum StreamError {
     Confused(String),
 }
 
+impl StreamError {
+    /// Whether the host's node cannot be reached. The fleet notices a dead host only after some seconds.
+    pub(crate) const fn is_host_down(&self) -> bool {
+        matches!(
+            self,
+            Self::Address { .. }
+                | Self::Unreachable { .. }
+                | Self::OtherHost { .. }
+                | Self::Cut(_)
+                | Self::Silent(_)
+        )
+    }
+}
+
 /// Formats an error and its causes on one line, because clients cannot see the source chain.
 fn error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
