@@ -3,7 +3,7 @@
 //!
 //! The order of the fields and variants is the stored format.
 
-use crate::{DatastoreId, Timestamp};
+use crate::{DatastoreId, HostId, Timestamp};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -53,6 +53,8 @@ pub enum SchedulerProblem {
     BackupsLocal,
     /// The named controller has panicked within the last hour.
     ControllerPanicked(String),
+    /// The host is connected, but the Docker sockets of its containers cannot be reached.
+    SocketsUnserved(HostId),
 }
 
 /// The largest recent step of the cell's time. It was a wrong clock if the time later returns into it.

@@ -26,6 +26,8 @@ const CONNECTIONS_MAX: usize = 32;
 const HOST_CONNECTIONS_MAX: usize = 128;
 const BUFFER: usize = 32 << 10;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// A host that is unreachable this often in a row shows in the status. A node restarts faster.
+const REPORTED_FAILURES: u32 = 5;
 /// Limits the rate of one container's connections, because each costs a TLS handshake.
 const ACCEPT_DELAY: Duration = Duration::from_millis(20);
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -89,13 +91,9 @@ fn sockets(fleet: &Fleet) -> BTreeSet<Socket> {
 impl Socket {
     async fn serve(self, operations: Arc<Operations>, limit: Arc<Semaphore>) {
         let (this, operations, limit, session) = (&self, &operations, &limit, rand::random());
-        let accepted = stream::repeat(()).filter_map(|()| async move {
+        let accepted = stream::repeat(()).then(|()| async move {
             sleep(ACCEPT_DELAY).await;
-            let accepted = this.accept(operations, session).await;
-            if accepted.is_none() {
-                sleep(RETRY_DELAY).await;
-            }
-            Some((accepted?, limit.clone().acquire_owned().await))
+            (this.accept(operations, session).await, limit.clone().acquire_owned().await)
         });
         let serve = |((stream, first), permit)| async move {
             let (own, served) = tokio::io::duplex(BUFFER);
@@ -113,27 +111,50 @@ impl Socket {
     }
 
     /// Waits for a connection, and returns it with its first data.
-    async fn accept(&self, operations: &Operations, session: u64) -> Option<(NodeStream, Vec<u8>)> {
-        let host = operations
-            .scheduler
-            .watch()
-            .borrow()
-            .host(self.host)
-            .filter(|it| it.is_connected())?
-            .clone();
-        let operation = GuestOperation::Accept { session };
+    async fn accept(&self, operations: &Operations, session: u64) -> (NodeStream, Vec<u8>) {
+        let (container, mut failures) = (self.container.short(), 0);
+        loop {
+            match self.try_accept(operations, session).await {
+                Ok(Some(accepted)) => return accepted,
+                Ok(None) => failures = 0,
+                Err(error) => {
+                    failures = if error.is_host_down() { failures + 1 } else { 0 };
+                    if failures == REPORTED_FAILURES {
+                        tracing::warn!(%error, %container, "cannot serve the Docker socket");
+                    } else {
+                        tracing::debug!(%error, %container, "cannot serve the Docker socket");
+                    }
+                }
+            }
+            if failures >= REPORTED_FAILURES {
+                operations.scheduler.report_unserved_sockets(self.host);
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Returns `None` if the host is not connected, the container is paused, or the guest has given up.
+    async fn try_accept(
+        &self,
+        operations: &Operations,
+        session: u64,
+    ) -> Result<Option<(NodeStream, Vec<u8>)>, StreamError> {
+        let host = {
+            let fleet = operations.scheduler.watch().borrow().clone();
+            let is_paused = fleet.container(self.container).is_some_and(ContainerVm::is_paused);
+            fleet.host(self.host).filter(|it| it.is_connected() && !is_paused).cloned()
+        };
+        let Some(host) = host else { return Ok(None) };
         let request = StreamRequest::Errand {
             container: self.container,
             epoch: self.epoch,
-            errand: operation,
+            errand: GuestOperation::Accept { session },
         };
-        let log = |error: StreamError| tracing::debug!(%error, container = %self.container.short(), "cannot serve the Docker socket");
-        let mut stream = operations.streams.open(&host, request).await.map_err(log).ok()?;
-        let StreamChunk::Output { data, .. } = stream.receiver.next().await.map_err(log).ok()??
-        else {
-            return None;
+        let mut stream = operations.streams.open(&host, request).await?;
+        let Some(StreamChunk::Output { data, .. }) = stream.receiver.next().await? else {
+            return Ok(None);
         };
-        Some((stream, data.get(1..)?.to_vec()))
+        Ok(data.get(1..).map(|first| (stream, first.to_vec())))
     }
 
     async fn respond(&self, operations: &Arc<Operations>, mut connection: DuplexStream) {

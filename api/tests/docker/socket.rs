@@ -1,9 +1,11 @@
 //! The Docker socket in a container.
 
 use crate::cell::caller::{Caller, EMPTY};
-use crate::cell::{Cell, http, with_networks};
+use crate::cell::{Cell, SMALL, http, node, with_networks};
 use berth_api::docker::routes::{ROUTES, Served};
+use berth_client::{Client, WriteOptions};
 use berth_model::FeatureLevel;
+use berth_model::self_check::{SchedulerProblem, SchedulerReport};
 use serde_json::{Value, json};
 use std::net::SocketAddr;
 use tokio::net::TcpListener;
@@ -83,4 +85,31 @@ fn withdrawn_permission_ends_event_streams_and_refuses_requests_and_mounts() {
             .await
             .expect_text(400, ADVICE);
     });
+}
+
+#[test]
+fn unreachable_socket_shows_in_the_status_and_is_served_again_after_a_failover() {
+    with_networks(1, |cell| async move {
+        let (admin, _, _) = prepare(&cell).await;
+        let mut facts = node::facts(2, SMALL);
+        facts.labels.extend(node::network_labels(2));
+        let (spare, socket) = (cell.join(facts).await, TcpListener::bind("127.0.0.1:0").await);
+        let address = spare.fake.docker_socket.get_or_init(|| socket.unwrap()).local_addr();
+
+        cell.nodes[0].close_stream_port();
+        cell.until(|fleet| fleet.scheduler_reports().values().any(is_unserved)).await;
+        let status = admin.get("/overview").await["attention"].to_string();
+        assert!(status.contains("host-1 cannot be reached by scheduler 1"), "{status}");
+
+        cell.nodes[0].kill();
+        cell.until(|fleet| fleet.incident_of(cell.nodes[0].host).is_some()).await;
+        let client = Client::new(&[format!("http://{}", cell.api)], None).unwrap();
+        client.fence_host("host-1", &WriteOptions::NONE).await.unwrap();
+        http::get(address.unwrap(), "/containers/json").await.expect_text(200, "/proxy");
+        cell.until(|fleet| !fleet.scheduler_reports().values().any(is_unserved)).await;
+    });
+}
+
+fn is_unserved(report: &SchedulerReport) -> bool {
+    report.problems.iter().any(|it| matches!(it, SchedulerProblem::SocketsUnserved(_)))
 }

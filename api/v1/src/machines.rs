@@ -117,6 +117,17 @@ fn of_scheduler(fleet: &Fleet, id: u64, problem: &SchedulerProblem) -> Option<Fi
                 "correct its node.toml, or stop its node",
             )
         },
+        SchedulerProblem::SocketsUnserved(host) => Finding {
+            kind: "host",
+            name: show::host_name(fleet, *host),
+            ..warning(
+                None,
+                &format!(
+                    "cannot be reached by scheduler {id}, so the Docker sockets of its containers hang"
+                ),
+                "open its stream port to the schedulers, whose logs have the error",
+            )
+        },
         SchedulerProblem::DatastoreFilling(id) => Finding {
             kind: "datastore",
             name: show::datastore_name(fleet, *id),

@@ -200,6 +200,12 @@ impl Scheduler {
         self.shared.check.panics.send_modify(|all| _ = all.insert(controller, super::clock::now()));
     }
 
+    /// Adds to this scheduler's report that it cannot reach the Docker sockets on a host.
+    pub fn report_unserved_sockets(&self, host: berth_model::HostId) {
+        let sockets = &self.shared.check.unserved_sockets;
+        sockets.send_modify(|all| _ = all.insert(host, super::clock::now()));
+    }
+
     /// Commits a command and waits until this replica has applied it. If the outcome is unknown,
     /// retries with the same idempotency key until the deadline.
     pub async fn submit(&self, request: Request) -> Result<Accepted, SubmitError> {

@@ -17,7 +17,7 @@ use berth_model::secret::Content;
 use berth_model::self_check::{
     AUTHORITY_WARNING_MS, CLOCK_TOLERANCE_MS, SchedulerProblem, SchedulerReport, is_expiring,
 };
-use berth_model::{Bytes, CommandBody, Datastore, DatastoreId, HostId};
+use berth_model::{Bytes, CommandBody, Datastore, DatastoreId, Host, HostId};
 use berth_wire::pki::Authority;
 use berth_wire::tls::Tls;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -30,6 +30,8 @@ const MINUTE: Duration = Duration::from_secs(60);
 /// The history covers the hour that the alerts examine.
 const SAMPLES_MAX: usize = 60;
 const TREND_SAMPLES_MIN: usize = 10;
+/// Longer than a failing attempt to reach a Docker socket, so that the problem stays listed.
+const SOCKET_ATTEMPT_MAX: Duration = Duration::from_secs(30);
 const REJECTIONS_MAX: usize = 16;
 const TEXT_MAX: usize = 300;
 
@@ -46,6 +48,8 @@ pub(super) struct SelfCheck {
     pub authority: Option<std::path::PathBuf>,
     /// The time of each controller's last panic.
     pub panics: watch::Sender<BTreeMap<&'static str, Instant>>,
+    /// The time at which the Docker sockets on each host were last found unreachable.
+    pub unserved_sockets: watch::Sender<BTreeMap<HostId, Instant>>,
     /// One sample for each minute, oldest first.
     pub history: watch::Sender<VecDeque<Sample>>,
 }
@@ -143,6 +147,11 @@ impl SelfCheck {
         let recent = panics.iter().filter(|(_, at)| at.elapsed() < MINUTE * 60);
         problems
             .extend(recent.map(|(it, _)| SchedulerProblem::ControllerPanicked((*it).to_owned())));
+        let sockets = self.unserved_sockets.borrow();
+        let unserved = sockets.iter().filter(|(id, at)| {
+            at.elapsed() < SOCKET_ATTEMPT_MAX && fleet.host(**id).is_some_and(Host::is_connected)
+        });
+        problems.extend(unserved.map(|(id, _)| SchedulerProblem::SocketsUnserved(*id)));
         let rejections = self.rejections.0.borrow();
         problems.extend(
             rejections.values().filter(|(at, _)| at.elapsed() < MINUTE).map(|(_, it)| it.clone()),

@@ -225,6 +225,7 @@ pub async fn start(
         has_local_backups: options.has_local_backups,
         authority: options.authority,
         panics: Default::default(),
+        unserved_sockets: Default::default(),
         history: Default::default(),
     });
     let checking =

@@ -153,6 +153,13 @@ fn encodings_for_labels_sets_and_panics_are_stable() {
 }
 
 #[test]
+fn encoding_of_unserved_sockets_is_stable() {
+    let host = berth_model::HostId::from_bytes([1; 16]);
+    let problem = berth_model::self_check::SchedulerProblem::SocketsUnserved(host);
+    expect!["0c1001010101010101010101010101010101"].assert_eq(&hex(&encode(&problem)));
+}
+
+#[test]
 fn encodings_of_service_settings_and_events_are_stable() {
     use berth_model::{DockerEventSubject, SecretId, ServiceId};
     let all = (
