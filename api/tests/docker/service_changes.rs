@@ -55,6 +55,40 @@ fn forced_update_asks_the_registry_only_for_a_pulled_tag_and_warns_if_that_fails
 }
 
 #[test]
+fn update_that_keeps_the_image_warns_if_its_tag_has_moved_or_is_gone() {
+    with_networks(1, |cell| async move {
+        prepare(&cell).await;
+        cell.post("/images/busybox/tag?repo=app&tag=built").await.expect(201);
+        let mut web = spec("web", "app:built");
+        cell.send("/services/create", web.clone()).await.expect(201);
+        cell.post("/images/create?fromImage=newer&tag=1").await.expect_text(200, "Digest");
+        cell.post("/images/newer:1/tag?repo=app&tag=built").await.expect(201);
+        web["Labels"] = json!({"a": "b"});
+        update(&cell, &web).await.expect_text(200, "app:built now names another");
+        http::delete(cell.docker, "/v1.50/images/app:built").await.expect(200);
+        web["TaskTemplate"]["ForceUpdate"] = json!(1);
+        update(&cell, &web).await.expect_text(200, "no longer has app:built");
+    });
+}
+
+#[test]
+fn disk_of_a_running_container_is_refused() {
+    with_networks(1, |cell| async move {
+        prepare(&cell).await;
+        let place = StorePlace::Datastore { datastore: node::SHARED, folder: "default".to_owned() };
+        cell.set_store(DEFAULT_STORE, place).await;
+        cell.created("old", &["sleep"], json!({"HostConfig": {"Binds": ["html:/html"]}})).await;
+        cell.post("/containers/old/start").await.expect(204);
+        let mut web = spec("web", "busybox");
+        web["TaskTemplate"]["ContainerSpec"]["Mounts"] =
+            json!([{"Type": "volume", "Source": "html", "Target": "/html"}]);
+        cell.send("/services/create", web.clone()).await.expect_text(409, "container old mounts");
+        cell.post("/containers/old/stop").await.expect(204);
+        cell.send("/services/create", web).await.expect(201);
+    });
+}
+
+#[test]
 fn disk_of_another_service_is_refused_unless_both_only_read_it() {
     with_networks(1, |cell| async move {
         prepare(&cell).await;

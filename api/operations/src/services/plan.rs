@@ -39,9 +39,11 @@ pub(super) async fn plan(
 ) -> Result<PlannedService, OperationError> {
     volumes::limit_writers(view, id, &template, &mut draft)?;
     volumes::check_other_services(view, id, &mut draft)?;
+    volumes::check_containers(view, id, &mut draft)?;
     let old = current.map(|service| &service.spec.template);
     let reference = draft.spec.template.image_reference.clone();
     let follows_tag = current.is_some() && may_have_moved(view, &reference);
+    let tagged = view.image(&reference).ok().map(|it| it.id);
     if let Some(old) = old.filter(|old| draft.template_id(old.image) == old.id) {
         draft.spec.template = Arc::clone(old);
         // `--image` with the service's own tag sends the same spec as a client that writes it back.
@@ -52,8 +54,18 @@ pub(super) async fn plan(
             draft.warnings.push(format!(
                 "the service keeps its image; to pull {reference} again, use --force or `berth service restart`"
             ));
+        } else if tagged.is_some_and(|it| it != old.image) {
+            draft.warnings.push(format!(
+                "the service keeps its image, although {reference} now names another; to use that, add --force or run `berth service restart`"
+            ));
         }
         return Ok(planned(id, draft, false));
+    }
+    let is_tag = matches!(reference::parse(&reference), Ok(Reference::Tag(_)));
+    if is_tag && tagged.is_none() && old.is_some_and(|it| it.image_reference == reference) {
+        draft.warnings.push(format!(
+            "the service keeps its image, because the endpoint no longer has {reference}; pull, build or load it first"
+        ));
     }
     // Find the errors that need no image before a pull, which may take long.
     spec::check(&template.task(sample_task(id, &draft.spec.name, 1, 0))?.0)?;

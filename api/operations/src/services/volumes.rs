@@ -147,6 +147,37 @@ pub(super) fn check_other_services(
     Ok(())
 }
 
+/// Like [`check_other_services`], for a disk that is attached to a container outside any service.
+pub(super) fn check_containers(
+    view: &View,
+    id: ServiceId,
+    draft: &mut Draft,
+) -> Result<(), OperationError> {
+    let before = view.fleet.service(id).map(|it| named_volumes(id, &it.spec)).unwrap_or_default();
+    for (name, mine) in named_volumes(id, &draft.spec) {
+        let disk = view
+            .fleet
+            .volume_named(view.endpoint, &name)
+            .filter(|_| is_unshared_disk(view, &name, &mine.volume));
+        let holder = disk.into_iter().flat_map(|it| view.fleet.volume_holders(it.id)).find(
+            |(vm, writes)| {
+                vm.task().is_none() && !vm.is_system_vm() && (*writes || !mine.read_only)
+            },
+        );
+        let Some((holder, _)) = holder else { continue };
+        let text = format!(
+            "container {} mounts volume {name}, and a disk with a writer is attached to one container VM \
+             at a time; stop that container, or use another volume",
+            holder.name
+        );
+        match before.get(&name).filter(|it| !it.read_only || mine.read_only) {
+            Some(_) => draft.warnings.push(text),
+            None => return Err(OperationError::conflict(text)),
+        }
+    }
+    Ok(())
+}
+
 /// Returns the mounts of the first slots by volume. Of two mounts of one volume, a writable one counts.
 fn named_volumes(id: ServiceId, spec: &ServiceSpec) -> BTreeMap<String, VolumeMountRequest> {
     let Ok(template) = TaskTemplate::decode(&spec.template) else { return BTreeMap::new() };
