@@ -68,6 +68,11 @@ pub fn host_drain(fleet: &Fleet, host: HostId, status: &DrainStatus) -> HostDrai
     }
 }
 
+/// The failed move may be older than the drain.
+fn retry_note(why: &str) -> String {
+    format!("it moves after a pause, because its last move failed: {why}")
+}
+
 fn leaving(fleet: &Fleet, id: ContainerId, status: &Leaving) -> LeavingView {
     let (state, route, why) = match status {
         Leaving::UnderWay(route) => (LeavingState::Moving, Some(route), None),
@@ -83,7 +88,7 @@ fn leaving(fleet: &Fleet, id: ContainerId, status: &Leaving) -> LeavingView {
             let why = format!("it was being migrated here from {}", host_name(fleet, *from));
             (LeavingState::Waiting, None, Some(why))
         }
-        Leaving::Failed { why, .. } => (LeavingState::Failed, None, Some(why.clone())),
+        Leaving::Failed { why, .. } => (LeavingState::Failed, None, Some(retry_note(why))),
         Leaving::Held(rejection @ Rejection::Immovable { why, .. }) if why.is_transient() => {
             (LeavingState::Waiting, None, Some(rejection_message(fleet, rejection)))
         }

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use berth_cli_base::{clock, progress};
 use berth_client::Client;
 use berth_model::notation::escape_line;
-use berth_model::service::TASK_ID_LABEL;
+use berth_model::service::SERVICE_ID_LABEL;
 use berth_model::view::{ContainerVmView, StateView};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -17,8 +17,8 @@ const REFUSALS_MAX: u32 = 4;
 const QUIET_POLLS: u32 = 10;
 const START_TIMEOUT_MIN: Duration = Duration::from_secs(30);
 
-/// Waits until each container VM has started, or cannot. With `spares_tasks`, tasks may stay down, because a drain
-/// stops only the tasks that their service can spare.
+/// Waits until each container VM has started, or cannot. With `spares_tasks`, a task may stay down if its
+/// service can spare it.
 pub async fn confirm(
     client: &Client,
     achieved: &str,
@@ -44,9 +44,17 @@ pub async fn confirm(
                         format!("{achieved}, but its container VMs cannot be checked")
                     })?,
                 };
-            let Some((why, is_final)) = obstacle(&vm) else { break };
-            if is_final && spares_tasks && vm.meta.labels.contains_key(TASK_ID_LABEL) {
-                break;
+            let Some((why, mut is_final)) = obstacle(&vm) else { break };
+            if let Some(id) =
+                vm.meta.labels.get(SERVICE_ID_LABEL).filter(|_| is_final && spares_tasks)
+            {
+                match retry_unavailable(Some(deadline), async || client.service(id).await).await {
+                    Ok(it) if it.ready >= needed_replicas(it.replicas, it.min_ready) => break,
+                    // Without a problem, another task is about to become ready.
+                    Ok(it) => is_final = it.problem.is_some(),
+                    Err(error) if error.problem().is_some_and(|it| it.status == 404) => break,
+                    Err(_) => {}
+                }
             }
             if poll == QUIET_POLLS {
                 progress::line(&format!("{}: starting", vm.name));
@@ -69,6 +77,11 @@ pub async fn confirm(
     Ok(())
 }
 
+/// The minimum of a single replica is zero so that it can move cold, but it must start again.
+fn needed_replicas(replicas: u32, min_ready: u32) -> u32 {
+    min_ready.max(1).min(replicas)
+}
+
 pub fn has_failed(vm: &ContainerVmView) -> bool {
     matches!(vm.state, StateView::Exited { .. }) && obstacle(vm).is_some()
 }
@@ -88,5 +101,14 @@ fn obstacle(vm: &ContainerVmView) -> Option<(&str, bool)> {
         | StateView::Running { .. }
         | StateView::Exited { .. }
         | StateView::Removing => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn no_service_can_spare_its_last_replica() {
+        let needed = [(1, 0), (3, 0), (3, 2), (0, 0)].map(|(a, b)| super::needed_replicas(a, b));
+        assert_eq!(needed, [1, 1, 2, 0]);
     }
 }
