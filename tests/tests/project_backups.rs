@@ -1,8 +1,8 @@
-//! Follows docs/volume-backups.md: projects are backed up to S3, the cell is lost, and a new cell
-//! restores them.
+//! Follows docs/volume-backups.md: projects are backed up, and restored after the loss of the cell, a
+//! datastore or a chunk.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
@@ -44,6 +44,19 @@ services:
   web: {image: busybox, mem_limit: 96m, stop_signal: SIGKILL, command: sleep 86400, volumes: ["posts:/posts"]}
 volumes:
   posts: {}
+"#;
+
+const WIKI: &str = r#"
+services:
+  web:
+    image: busybox
+    container_name: web
+    mem_limit: 96m
+    stop_signal: SIGKILL
+    command: sleep 86400
+    volumes: ["pages:/pages", "./data:/data", "./conf:/conf:ro"]
+volumes:
+  pages: {}
 "#;
 
 struct Site<'a> {
@@ -94,6 +107,80 @@ fn new_cell_restores_each_project_from_s3_with_one_command() {
     claim("a project that is named after its renamed directory does not start with empty volumes");
     fs::rename(home.join("blog"), home.join("news")).expect("a rename");
     site.check_refused("news", "compose up -d", "berth compose -p blog up");
+}
+
+#[test]
+fn project_returns_after_the_loss_of_its_datastore_of_a_volume_and_of_a_chunk() {
+    let _claims = Claims::begin();
+    let home = tempfile::tempdir().expect("a directory");
+    fs::create_dir_all(home.path().join("wiki/conf")).expect("a directory");
+    fs::write(home.path().join("wiki/conf/a"), "pushed\n").expect("a file");
+    fs::write(home.path().join("wiki/compose.yaml"), WIKI).expect("a Compose file");
+    let options = [&["--replicas", "1", "--hosts", "2"], few_starts()].concat();
+    let cell = Cell::up_with("pd", 19500, &options);
+    let site = Site { docker: cell.docker(1), cell, home: home.path() };
+    let shell = |script| site.docker.ok(&["exec", "web", "sh", "-ec", script]);
+    let check = || {
+        site.ok("wiki", "compose up -d");
+        assert_eq!(shell("cat /pages/a /data/a /conf/a"), "kept\nkept\npushed");
+    };
+    site.docker.install_plugins();
+    site.docker.load(&["busybox"]);
+    site.ok("", "volume-store set default --endpoint default --datastore h2-local");
+    site.ok("wiki", "compose up -d");
+    shell("echo kept | tee /pages/a /data/a; head -c 12000000 /dev/urandom >/pages/large");
+    site.ok("", "volume backup project:wiki --to backups");
+
+    claim("a datastore that a host reaches is not recovered");
+    let recover = "datastore recover h2-local --to shared --from backups --yes";
+    site.check_refused("", recover, "it is not lost");
+
+    claim("two commands bring the project back after the loss of its datastore");
+    site.ok("", &format!("host kill h2 --state {}", site.cell.state.path().display()));
+    wait::until(TIMEOUT, "h2 is dead", || {
+        let host = command_line::json(&site.cell, 1, &["get", "host", "h2"]);
+        if host["condition"] == "dead" { Ok(()) } else { Err(host.to_string()) }
+    });
+    site.ok("", recover);
+    check();
+
+    claim("a volume that was removed by mistake returns, although a later backup lacks it");
+    site.ok("", "volume backup project:wiki --to backups");
+    site.ok("wiki", "compose down -v");
+    let listed = site.ok("", "volume backups --from backups");
+    let names = listed.split_whitespace().filter_map(|it| it.strip_prefix("wiki_pages/"));
+    let complete = names.max().expect("a backup");
+    site.ok("", "volume backup project:wiki --to backups");
+    site.check_refused("", "volume restore project:wiki --from backups", complete);
+    site.ok("", &format!("volume restore project:wiki --from backups {complete}"));
+    check();
+
+    claim("a missing chunk is named, and --partial restores the rest");
+    site.ok("wiki", "compose down");
+    let mut chunks = files_below(site.cell.state.path());
+    chunks.retain(|it| it.parent().is_some_and(|it| it.ends_with("wiki_pages/chunks")));
+    let length = |it: &&PathBuf| fs::metadata(it).expect("a chunk").len();
+    let lost = chunks.iter().max_by_key(length).expect("a chunk of random data");
+    fs::remove_file(lost).expect("a file");
+    let (restore, digest) =
+        ("volume restore wiki_pages --from backups", lost.file_name().expect("a name"));
+    site.check_refused("", restore, &digest.to_string_lossy());
+    assert!(site.ok("", &format!("{restore} --partial")).contains("are zeros"));
+
+    claim("--partial replaces no disk with nothing but zeros");
+    chunks.iter().filter(|it| *it != lost).for_each(|it| fs::remove_file(it).expect("a file"));
+    site.check_refused("", &format!("{restore} --partial"), "is damaged");
+    check();
+
+    claim("the snapshot of a directory does not revert other pushed files");
+    site.ok("wiki", "compose down");
+    fs::create_dir(site.home.join("notes")).expect("a directory");
+    fs::write(site.home.join("notes/a"), "pushed").expect("a file");
+    site.ok("", "files push notes");
+    let mount = format!("--volume={}/notes:/notes", site.home.display());
+    site.docker.ok(&["run", "--rm", "-m", "96m", &mount, "busybox", "touch", "/notes/b"]);
+    site.ok("", "volume snapshot ./notes early");
+    site.check_refused("", "volume restore ./notes --snapshot early", "/wiki/conf");
 }
 
 impl<'a> Site<'a> {
@@ -178,7 +265,8 @@ impl<'a> Site<'a> {
 
     fn check_refused(&self, directory: &str, line: &str, advice: &str) {
         let outcome = self.berth(directory, line);
-        assert!(outcome.code != Some(0) && outcome.stderr.contains(advice), "{outcome:?}");
+        let has_advice = outcome.stderr.contains(advice) || outcome.stdout.contains(advice);
+        assert!(outcome.code != Some(0) && has_advice, "{outcome:?}");
     }
 }
 

@@ -7,7 +7,7 @@ use berth_model::files::{is_within, overlap};
 use berth_model::placement::rule::{Selector, Term};
 use berth_model::volume::Mount;
 use berth_model::volume_data::{BackupOrigin, DATA_LABEL, DataName, DataUse};
-use berth_model::{EndpointId, VmState, Volume, VolumeId, VolumeSchedule};
+use berth_model::{EndpointId, FeatureLevel, Rejection, VmState, Volume, VolumeId, VolumeSchedule};
 use berth_scheduler::Fleet;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -119,7 +119,12 @@ impl<'a> Inventory<'a> {
 
     pub(crate) fn origin(&self, id: VolumeId, peers: &BTreeSet<VolumeId>) -> BackupOrigin {
         let names = |is_meant: &dyn Fn(&Disk) -> bool| {
-            self.with_data().filter(|it| is_meant(it)).map(|it| it.volume.name.clone()).collect()
+            // A volume whose restore has failed still belongs to its project.
+            let all = self
+                .disks
+                .iter()
+                .filter(|it| it.volume.holds_data() || self.fleet.awaits_restore(it.volume));
+            all.filter(|it| is_meant(it)).map(|it| it.volume.name.clone()).collect()
         };
         let disk = self.disks.iter().find(|it| it.volume.id == id);
         let projects = disk.into_iter().flat_map(|it| &it.projects);
@@ -201,17 +206,36 @@ impl Disk<'_> {
         }
     }
 
-    /// Returns a path on the disk that is not part of `name`.
-    pub fn other_data(&self, name: &DataName) -> Option<&str> {
-        let is_other = |used: &&DataUse| match name {
-            DataName::Directory(path) => !used.is_within(path),
+    /// Returns a path on the disk that is not part of `name`: one that a container has written, or
+    /// one of `pushed`.
+    pub fn other_data<'p>(&'p self, name: &DataName, pushed: &'p [String]) -> Option<&'p str> {
+        let (written, checkouts): (Vec<&String>, Vec<&String>) = match name {
+            DataName::Directory(path) => (vec![path], Vec::new()),
             DataName::Project(name) => {
-                let mut own = self.uses.iter().filter(|it| it.project.as_ref() == Some(name));
-                !own.any(|it| it.path.as_ref().is_some_and(|path| used.is_within(path)))
+                let own = self.uses.iter().filter(|it| it.project.as_ref() == Some(name));
+                (
+                    own.clone().flat_map(|it| &it.path).collect(),
+                    own.flat_map(|it| &it.checkout).collect(),
+                )
             }
-            DataName::Volume(_) | DataName::Endpoint(_) | DataName::Datastore(_) => false,
+            DataName::Volume(_) | DataName::Endpoint(_) | DataName::Datastore(_) => return None,
         };
-        self.uses.iter().filter(is_other).find_map(|it| it.path.as_deref())
+        let is_in = |all: &[&String], path: &str| all.iter().any(|it| is_within(path, it));
+        let pushed = pushed.iter().filter(|it| !is_in(&checkouts, it));
+        let mut paths = self.uses.iter().flat_map(|it| &it.path).chain(pushed);
+        paths.find(|it| !is_in(&written, it)).map(String::as_str)
+    }
+}
+
+/// Refuses names of data while a leader of an earlier release would take them for labels, and back up
+/// nothing.
+pub fn check_selector(fleet: &Fleet, selector: &Selector) -> Result<(), Rejection> {
+    let (needed, level) = (FeatureLevel::SAFEGUARDS, fleet.feature_level());
+    let names_data =
+        |it: &Term| matches!(it, Term::In(label, _) | Term::NotIn(label, _) if label == DATA_LABEL);
+    match level < needed && selector.terms.iter().any(names_data) {
+        true => Err(Rejection::LevelTooLow { needed, level }),
+        false => Ok(()),
     }
 }
 

@@ -160,7 +160,7 @@ async fn put(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let endpoint = lookup::endpoint(&reading.fleet, call.path("endpoint"))?.id;
     let name = call.path("name");
-    let set = set(endpoint, name, body);
+    let set = set(&reading.fleet, endpoint, name, body)?;
     write.submit(&call.api, EndpointId::SYSTEM, "set volume schedule", set).await?;
     let fleet = newest(&call.api);
     let schedule = fleet.volume_schedule(endpoint, name).ok_or_else(|| gone("schedule"))?;
@@ -169,11 +169,17 @@ async fn put(call: Call) -> Result<HttpResponse, Problem> {
 }
 
 /// Builds the command that sets a schedule.
-pub fn set(endpoint: EndpointId, name: &str, request: VolumeScheduleRequest) -> CommandBody {
+pub fn set(
+    fleet: &Fleet,
+    endpoint: EndpointId,
+    name: &str,
+    request: VolumeScheduleRequest,
+) -> Result<CommandBody, Problem> {
     let VolumeScheduleRequest { select, every_minutes, keep, store } = request;
     let selector = show::selector(select);
+    berth_api_operations::inventory::check_selector(fleet, &selector)?;
     let schedule = Some(Box::new(VolumeSchedule { selector, every_minutes, keep, store }));
-    CommandBody::SetVolumeSchedule { endpoint, name: name.to_owned(), schedule }
+    Ok(CommandBody::SetVolumeSchedule { endpoint, name: name.to_owned(), schedule })
 }
 
 async fn delete(call: Call) -> Result<HttpResponse, Problem> {

@@ -1,6 +1,6 @@
 //! Chooses the backups that hold some data. Pure.
 
-use berth_model::files::is_within;
+use berth_model::files::{FILES_VOLUME, is_within, overlap};
 use berth_model::volume_data::{BackupDetails, CatalogEntry, DataName};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,6 +17,14 @@ pub(super) struct Choice<'a> {
     /// The reasons why the data is incomplete.
     pub gaps: Vec<String>,
     pub warnings: Vec<String>,
+}
+
+/// The names of the endpoint's present volumes.
+pub(super) struct Volumes<'a> {
+    /// The volumes of the data that is being restored.
+    pub known: BTreeSet<&'a str>,
+    /// The other volumes that hold data.
+    pub others: BTreeSet<&'a str>,
 }
 
 impl<'a> Backup<'a> {
@@ -45,6 +53,15 @@ impl<'a> Backup<'a> {
         self.details.volume.projects(&self.details.origin.uses)
     }
 
+    /// Whether this backup may have the data of `old`, which has moved: to another disk, or into or out
+    /// of a pod.
+    fn supersedes(self, old: Backup) -> bool {
+        let paths = |it: Backup| it.details.volume.paths(&it.details.origin.uses);
+        let shares_path = paths(self).iter().any(|a| paths(old).iter().any(|b| overlap(a, b)));
+        let has_pod = self.details.volume.is_of_pod() || old.details.volume.is_of_pod();
+        shares_path || has_pod && !self.projects().is_disjoint(&old.projects())
+    }
+
     pub fn time(self) -> &'a str {
         time_of(&self.entry.name)
     }
@@ -56,12 +73,12 @@ fn time_of(name: &str) -> &str {
 }
 
 /// Chooses the newest backup of each volume that `is_wanted` accepts, up to the backup named `until`.
-/// An unreadable backup counts if it is of a volume in `known`.
+/// An unreadable backup counts if it is of a known volume.
 pub(super) fn choose<'a>(
     catalog: &[&'a CatalogEntry],
     name: &DataName,
     until: Option<&str>,
-    known: &BTreeSet<&str>,
+    volumes: &Volumes,
     is_wanted: impl Fn(Backup) -> bool,
 ) -> Choice<'a> {
     let mut entries = catalog.to_vec();
@@ -72,14 +89,20 @@ pub(super) fn choose<'a>(
         by_volume.entry(&backup.entry.volume).or_default().push(backup);
     }
     let mut choice = Choice::default();
-    choice.follow_members(&mut by_volume, name);
+    choice.follow_members(&mut by_volume, name, volumes);
     drop_former_disks(&mut by_volume);
     choice.add_newest(&by_volume);
+    if until.is_none() {
+        choice.name_alternatives(&entries);
+    }
     for entry in entries.iter().rev() {
         let Err(why) = &entry.details else { continue };
         let is_needed = match by_volume.get(entry.volume.as_str()) {
             Some(readable) => readable.iter().all(|it| it.time() < time_of(&entry.name)),
-            None => matches!(name, DataName::Endpoint(_)) || known.contains(entry.volume.as_str()),
+            None => {
+                matches!(name, DataName::Endpoint(_))
+                    || volumes.known.contains(entry.volume.as_str())
+            }
         };
         choice.gaps.extend(is_needed.then(|| format!("cannot read {why}")));
     }
@@ -104,8 +127,14 @@ fn drop_former_disks(by_volume: &mut BTreeMap<&str, Vec<Backup>>) {
 }
 
 impl<'a> Choice<'a> {
-    /// A project has the volumes that its newest backup lists.
-    fn follow_members(&mut self, by_volume: &mut BTreeMap<&str, Vec<Backup<'a>>>, name: &DataName) {
+    /// A project needs the volumes that its newest backup lists. An earlier volume may have been removed
+    /// by mistake, so it is restored too, unless that would hide or replace newer data.
+    fn follow_members(
+        &mut self,
+        by_volume: &mut BTreeMap<&str, Vec<Backup<'a>>>,
+        name: &DataName,
+        volumes: &Volumes,
+    ) {
         let mut newest = Vec::from_iter(by_volume.values().filter_map(|all| all.last().copied()));
         newest.sort_by_key(|it| it.time());
         let is_meant = |project: &String| {
@@ -122,17 +151,48 @@ impl<'a> Choice<'a> {
                     .map(|it| format!("volume {it} of project {project} has no readable backup")),
             );
         }
-        for backup in newest {
-            let (volume, mut projects) = (&backup.entry.volume, backup.projects());
+        let is_former = |backup: &&Backup| {
+            let mut projects = backup.projects();
             projects.retain(is_meant);
-            if !projects.is_empty()
-                && projects
-                    .iter()
-                    .all(|it| members.get(it).is_some_and(|all| !all.contains(volume)))
-            {
-                by_volume.remove(volume.as_str());
-                self.warnings.push(format!("{} is not restored, because its project no longer had that volume at a later backup", backup.path()));
+            let lacks = |it| members.get(it).is_some_and(|all| !all.contains(&backup.entry.volume));
+            !projects.is_empty() && projects.iter().all(lacks)
+        };
+        let (former, current): (Vec<&Backup>, Vec<_>) = newest.iter().partition(is_former);
+        for old in former {
+            let (volume, path) = (old.entry.volume.as_str(), old.path());
+            let is_replaced = volume != FILES_VOLUME && volumes.others.contains(volume)
+                || current.iter().any(|it| it.supersedes(*old));
+            self.warnings.push(match is_replaced {
+                true => format!("{path} is not restored, because its project no longer had that volume at a later backup"),
+                false => format!("{path} is restored too, although its project no longer had that volume at a later backup"),
+            });
+            if is_replaced {
+                by_volume.remove(volume);
             }
+        }
+    }
+
+    /// The newest backup may not be the wanted one, as when it is of a new, empty volume.
+    fn name_alternatives(&mut self, entries: &[&CatalogEntry]) {
+        for chosen in &self.backups {
+            let same = entries.iter().rev().filter(|it| it.volume == chosen.entry.volume);
+            let mut same = same.filter_map(|it| Backup::of(it));
+            let newer = same.clone().next().filter(|it| it.time() > chosen.time());
+            self.warnings.extend(newer.map(|it| {
+                format!(
+                    "{} is newer than {}, but does not list this data",
+                    it.path(),
+                    chosen.path()
+                )
+            }));
+            let earlier = same.find(|it| {
+                it.time() < chosen.time() && it.details.volume.id != chosen.details.volume.id
+            });
+            self.warnings.extend(earlier.map(|it| format!(
+                "{} is of a volume that was created again; for the data of the earlier one, name the backup {}",
+                chosen.path(),
+                it.entry.name
+            )));
         }
     }
 

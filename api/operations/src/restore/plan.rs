@@ -3,12 +3,12 @@
 //! A directory that shared its disk with other data is restored into a file disk of its own, so the
 //! other data stays as it is.
 
-use super::choice::{Backup, Choice, choose};
+use super::choice::{Backup, Choice, Volumes, choose};
 use crate::inventory::Inventory;
 use crate::{OperationError, View};
 use berth_model::files::{FILES_VOLUME, is_valid_path, is_within, overlap};
 use berth_model::view::RestoreOptions;
-use berth_model::volume_data::{BackupOrigin, CatalogEntry, DataName, DataUse, moved_path};
+use berth_model::volume_data::{CatalogEntry, DataName, DataUse, moved_path};
 use berth_model::{EndpointId, Volume};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -85,7 +85,11 @@ impl Request<'_> {
         }
         warnings.extend(self.add_hiding_disks(&mut parts));
         warnings.extend(self.check_source(&parts, &inventory)?);
-        for (target, Part { directory, .. }) in &parts {
+        for (target, Part { directory, backup }) in &parts {
+            warnings.extend(directory.as_ref().filter(|_| is_opaque(*backup)).map(|it| format!(
+                "{} does not list its directories; if it has no {it}, the restored one is empty, so check it with `berth files ls`",
+                backup.path()
+            )));
             if let Some(old) =
                 directory.as_ref().filter(|it| *it != target.title() && overlap(it, target.title()))
             {
@@ -173,12 +177,14 @@ impl Request<'_> {
             }
             _ => backup.holds(name),
         };
+        let others = BTreeSet::from_iter(inventory.with_data().map(|it| it.volume.name.as_str()));
+        let volumes = Volumes { others: &others - &known, known };
         let until = options.backup.as_deref().and_then(|it| it.rsplit('/').next());
         let mut sources = BTreeMap::<EndpointId, Vec<&CatalogEntry>>::new();
         catalog.iter().for_each(|it| sources.entry(it.endpoint).or_default().push(it));
         sources.retain(|_, all| until.is_none_or(|name| all.iter().any(|it| it.name == name)));
         let mut choices = BTreeMap::from_iter(
-            sources.iter().map(|(id, all)| (*id, choose(all, name, until, &known, is_wanted))),
+            sources.iter().map(|(id, all)| (*id, choose(all, name, until, &volumes, is_wanted))),
         );
         choices
             .retain(|id, it| !it.backups.is_empty() || *id == view.endpoint && !it.gaps.is_empty());
@@ -317,6 +323,10 @@ impl Request<'_> {
             (DataName::Project(project), None) if volume.holds_pushed_files() => {
                 directories_of(project, backup, inventory, stale).into_iter().map(moved).collect()
             }
+            // The volume may have been renamed, and another may have its name.
+            (DataName::Datastore(_), None) if own.is_none() => {
+                whole(&self.view.fleet.volume(volume.id).unwrap_or(volume).name)
+            }
             (DataName::Project(_) | DataName::Endpoint(_) | DataName::Datastore(_), None) => {
                 own.map_or_else(|| whole(&volume.name), |own| vec![moved(own)])
             }
@@ -357,7 +367,7 @@ fn last_checkout<'a>(project: &str, backups: &[Backup<'a>]) -> Option<&'a String
 
 /// Whether this is a backup of pushed files that does not list its paths.
 fn is_opaque(backup: Backup) -> bool {
-    backup.entry.volume == FILES_VOLUME && backup.details.origin == BackupOrigin::default()
+    backup.entry.volume == FILES_VOLUME && backup.details.origin.uses.is_empty()
 }
 
 /// Returns the fewest directories that have the project's files in a backup, and no other data.

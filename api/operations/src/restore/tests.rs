@@ -1,7 +1,7 @@
 //! Tests of the choice of backups, and of their targets.
 
 use super::*;
-use crate::controllers::testing::{Cell, ENDPOINT, volume_id};
+use crate::controllers::testing::{Cell, ENDPOINT, store_id, volume_id};
 use berth_model::volume_data::{BackupDetails, BackupOrigin, DataUse};
 use berth_model::{Bytes, EndpointId};
 
@@ -89,8 +89,9 @@ fn project_inside_the_directory_of_another_is_not_restored_with_it() {
 #[test]
 fn project_has_the_volumes_of_its_newest_backup_and_a_missing_one_needs_the_flag() {
     let members = [("shop".to_owned(), ["db", "logs"].map(str::to_owned).into())].into();
+    let pod = (berth_model::pod::PROJECT_LABEL.to_owned(), "shop".to_owned());
     let catalog = [
-        plain("shop-pod-data/n-1", "shop"),
+        backup("shop-pod-data/n-1", "shop", |it| it.volume.meta.labels.extend([pod])),
         backup("db/n-2", "shop", |it| it.origin.members = members),
     ];
     assert!(
@@ -98,6 +99,41 @@ fn project_has_the_volumes_of_its_newest_backup_and_a_missing_one_needs_the_flag
             .starts_with("volume logs of project shop has no readable backup")
     );
     assert_eq!(check(&catalog, "project:shop", |it| it.partial = true), "db<db/n-2");
+}
+
+#[test]
+fn volume_that_was_removed_from_its_project_is_restored_unless_newer_data_has_its_place() {
+    let members = [("shop".to_owned(), ["berth-files-1".to_owned()].into())].into();
+    let catalog = [
+        plain("db/n-1", "shop"),
+        plain("berth-files/n-1", "shop=/shop/data"),
+        backup("berth-files-1/n-2", "shop=/shop/data", |it| it.origin.members = members),
+    ];
+    assert_eq!(check(&catalog, "project:shop", |_| {}), "db<db/n-1 /shop/data<berth-files-1/n-2");
+}
+
+#[test]
+fn restore_names_the_backup_of_an_earlier_volume_and_a_newer_one_without_the_project() {
+    let catalog = [
+        backup("db/n-1", "shop", |it| it.volume.id = volume_id(98)),
+        plain("db/n-2", "shop"),
+        backup("db/n-3", "shop", |it| it.origin = BackupOrigin::default()),
+    ];
+    let view = View { fleet: Cell::new(1).fleet.into(), endpoint: ENDPOINT, shows_builder: false };
+    let (name, options) = (&"project:shop".parse().unwrap(), &RestoreOptions::default());
+    let warnings = Request { view: &view, name, options }.plan(&catalog).unwrap().warnings;
+    assert!(
+        matches!(&warnings[..], [newer, earlier]
+            if newer.starts_with("db/n-3 is newer than db/n-2") && earlier.ends_with("backup n-1")),
+        "{warnings:?}"
+    );
+}
+
+#[test]
+fn recovery_of_a_datastore_restores_a_renamed_volume_and_not_the_one_with_its_old_name() {
+    let catalog = [backup("db/n-1", "shop", |it| it.volume.id = volume_id(1))];
+    let name = Cell::new(1).fleet.datastore(store_id(100)).unwrap().name.clone();
+    assert_eq!(check(&catalog, &format!("datastore:{name}"), |_| {}), "data-1<db/n-1");
 }
 
 #[test]
@@ -176,7 +212,9 @@ fn removed_file_disk_does_not_hide_newer_files() {
 
 #[test]
 fn directory_is_restored_from_a_named_backup_without_an_origin() {
-    let catalog = [backup("berth-files/n-1", "shop", |it| it.origin = BackupOrigin::default())];
+    let catalog = [backup("berth-files/n-1", "shop", |it| {
+        it.origin = BackupOrigin { endpoint_name: "default".to_owned(), ..Default::default() }
+    })];
     assert_eq!(
         check(&catalog, "/data", |it| it.backup = Some("berth-files/n-1".into())),
         "/data<berth-files/n-1"

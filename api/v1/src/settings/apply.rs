@@ -148,7 +148,7 @@ impl Apply<'_> {
         for schedule in take(&mut settings.volume_schedules) {
             self.set(&key(Kind::VolumeSchedule, &schedule), |plan| {
                 let id = owner(&plan.fleet, &schedule.endpoint)?;
-                plan.push(volume_schedules::set(id, &schedule.name, schedule.body))?;
+                plan.push(volume_schedules::set(&plan.fleet, id, &schedule.name, schedule.body)?)?;
                 Ok(Record::VolumeSchedule(id, schedule.name))
             })?;
         }

@@ -14,7 +14,8 @@ use berth_api_operations::access::RequiredAccess;
 use berth_api_operations::controllers::volume_schedules::name_at;
 use berth_api_operations::inventory::{Disk, Inventory, capture_group};
 use berth_api_operations::{Context, OperationError, View, clock};
-use berth_api_operations::{restore, volumes};
+use berth_api_operations::{files, restore, volumes};
+use berth_model::files::FILES_VOLUME;
 use berth_model::view::{
     BackupDetailsView, CoverageView, DataJob, DataJobRequest, DataJobView, DataJobsView, ListView,
 };
@@ -247,13 +248,18 @@ impl<'a> Jobs<'a> {
 
     async fn revert(&self, snapshot: String) -> Result<DataJobsView, OperationError> {
         let disks = self.disks(|it| self.inventory.has_data(it))?;
-        if let Some((disk, other)) =
-            disks.iter().find_map(|it| Some((it, it.other_data(&self.name)?)))
-        {
-            return Err(OperationError::conflict(format!(
-                "{} shares a disk with {other}; restore it from a backup, or revert all of volume {}",
-                self.name, disk.volume.name
-            )));
+        let is_part = matches!(self.name, DataName::Directory(_) | DataName::Project(_));
+        for disk in disks.iter().filter(|_| is_part) {
+            let mut pushed = Vec::new();
+            if disk.volume.name == FILES_VOLUME {
+                pushed = files::pushed_paths(self.context, disk.volume.id).await?;
+            }
+            if let Some(other) = disk.other_data(&self.name, &pushed) {
+                return Err(OperationError::conflict(format!(
+                    "{} shares a disk with {other}; restore it from a backup, or revert all of volume {}",
+                    self.name, disk.volume.name
+                )));
+            }
         }
         volumes::await_idle_servers(
             self.context,

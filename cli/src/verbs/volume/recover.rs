@@ -12,6 +12,7 @@ use berth_client::view::{
     RestoreOptions, SYSTEM_ENDPOINT, VolumeStoreRequest,
 };
 use berth_client::{Client, WriteOptions};
+use berth_model::files::FILES_VOLUME;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -122,6 +123,14 @@ pub async fn run(
         }
     };
     let _ = tokio::time::timeout(REMOVAL_TIMEOUT, stopped).await;
+    for endpoint in &endpoints {
+        let files = format!("{endpoint}/{FILES_VOLUME}");
+        let has_backup =
+            plan.jobs.iter().any(|it| it.data == format!("{endpoint}: {FILES_VOLUME}"));
+        if !has_backup && contents.volumes.iter().any(|it| it.volume == files) {
+            replace_pushed_files(&client, endpoint).await?;
+        }
+    }
     contents
         .images
         .iter()
@@ -135,6 +144,24 @@ pub async fn run(
         "these volumes have no backup in {from}; use another store, or `berth volume forget`: {}",
         left.join(", ")
     );
+    Ok(())
+}
+
+/// Forgets the volume of pushed files if no container has written to it. The clients have those files.
+async fn replace_pushed_files(client: &Client, endpoint: &str) -> Result<()> {
+    let disks = client.coverage(endpoint).await?.items;
+    if disks.iter().any(|it| it.volume == FILES_VOLUME && !it.paths.is_empty()) {
+        return Ok(());
+    }
+    let volume = format!("{endpoint}/{FILES_VOLUME}");
+    progress::line(&match client.forget_volume(&volume, &WriteOptions::NONE).await {
+        Ok(()) => format!(
+            "warning: the pushed files of endpoint {endpoint} are lost; `berth compose up` pushes them again"
+        ),
+        Err(error) => {
+            format!("warning: the pushed files of endpoint {endpoint} cannot be replaced: {error}")
+        }
+    });
     Ok(())
 }
 

@@ -15,7 +15,9 @@ use super::download::Chunks;
 use crate::volumes::create;
 use crate::{Context, OperationError, View};
 use berth_docker_notation::volume::VolumeRequest;
-use berth_model::files::{CP_WHILE_STOPPED_LABEL, FILES_VOLUME, PushReport, StoreRequest};
+use berth_model::files::{
+    CP_WHILE_STOPPED_LABEL, FILES_VOLUME, PushReport, StoreRequest, StoredFile,
+};
 use berth_model::shared_volume::SHARED_OPTION;
 use berth_model::{CommandBody, FeatureLevel, HostState, Rejection, VolumeId};
 use berth_scheduler::Fleet;
@@ -43,6 +45,17 @@ pub async fn list(
 ) -> Result<Option<Chunks>, OperationError> {
     let Some(volume) = volume(context, &context.view().await?).await? else { return Ok(None) };
     routing::list(context, stores(context, volume)?, paths, pushed_only).await.map(Some)
+}
+
+/// Returns the paths that users have named in their pushes to this volume.
+pub async fn pushed_paths(
+    context: &Context,
+    volume: VolumeId,
+) -> Result<Vec<String>, OperationError> {
+    let request = StoreRequest::List { paths: Vec::new(), pushed_only: false };
+    let lines = store::ask(&context.image_prefetcher(), volume, request).await?;
+    let lines = lines.split(|byte| *byte == b'\n').filter(|it| !it.is_empty());
+    lines.map(|it| store::decode(it).map(|it: StoredFile| it.path)).collect()
 }
 
 /// Returns a tar archive of `paths`.

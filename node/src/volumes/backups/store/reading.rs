@@ -55,7 +55,8 @@ impl BackupStore {
         self.read(volume.endpoint(), backup, file.await?, client).await?.map_or(Ok(()), Err)
     }
 
-    /// Writes the intact chunks to `disk`, and describes the damage if there is any.
+    /// Writes the intact chunks to `disk`, and describes the damage if there is any. Fails if the store
+    /// may be at fault instead of the backup.
     pub(crate) async fn restore(
         &self,
         endpoint: EndpointId,
@@ -108,7 +109,8 @@ impl BackupStore {
         }
         let mut places = Vec::from_iter(places);
         places.sort_by_key(|(_, offsets)| offsets[0]);
-        let (total, size) = (Bytes(places.len() as u64 * PIECE), manifest.volume.size.0);
+        let count = places.len();
+        let (total, size) = (Bytes(count as u64 * PIECE), manifest.volume.size.0);
         let (folder, key) = (&folder, &manifest.key);
         let fetches = stream::iter(places).map(|(digest, offsets)| async move {
             let room = size.saturating_sub(offsets[offsets.len() - 1]);
@@ -117,7 +119,7 @@ impl BackupStore {
         let reading = async {
             let (mut fetched, mut damage) =
                 (fetches.buffered(CHUNKS_IN_FLIGHT).enumerate(), Damage::new());
-            while let Some((count, (digest, offsets, chunk))) = fetched.next().await {
+            while let Some((done, (digest, offsets, chunk))) = fetched.next().await {
                 match chunk? {
                     Ok(extents) => target.write(&offsets, &extents).await?,
                     Err(fault) => {
@@ -125,9 +127,16 @@ impl BackupStore {
                         damage.push((digest, offsets[0], fault));
                     }
                 }
-                client.report_progress(Bytes(count as u64 * PIECE), total);
+                client.report_progress(Bytes(done as u64 * PIECE), total);
             }
-            Ok((!damage.is_empty()).then(|| describe(backup, &damage)))
+            let is_unreadable = |it: &(_, _, Fault)| matches!(it.2, Fault::Unreadable(_));
+            match damage.len() {
+                0 => Ok(None),
+                lost if lost == count || damage.iter().any(is_unreadable) => {
+                    Err(describe(backup, &damage))
+                }
+                _ => Ok(Some(describe(backup, &damage))),
+            }
         };
         client.until_disconnected(reading).await
     }

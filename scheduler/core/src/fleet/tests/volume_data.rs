@@ -74,6 +74,23 @@ fn restore_with_one_mounted_volume_changes_none() {
 }
 
 #[test]
+fn backup_that_deletes_older_ones_never_runs_beside_a_restore_from_them() {
+    let mut cell = cell();
+    cell.create_volume(NewVolume { name: "a".to_owned(), ..new_volume(1, 100) }).unwrap();
+    let back_up = |keep| {
+        let (store, name) = ("vault".to_owned(), "n".to_owned());
+        let work = Box::new(berth_model::VolumeWork::BackUp { store, name, keep });
+        CommandBody::StartVolumeJob { id: volume_id(1), work }
+    };
+    cell.apply(back_up(1)).unwrap();
+    assert!(matches!(cell.apply(restore([new(2)])), Err(Rejection::VolumeBusy { .. })));
+    end_job(&mut cell, JobState::Done { note: String::new() });
+    cell.apply(restore([new(2)])).unwrap();
+    assert!(matches!(cell.apply(back_up(1)), Err(Rejection::VolumeBusy { .. })));
+    cell.apply(back_up(0)).unwrap();
+}
+
+#[test]
 fn volume_leaves_its_datastore_only_once_no_connected_host_reaches_it() {
     let mut cell = cell();
     cell.create_volume(new_volume(1, 101)).unwrap();

@@ -276,13 +276,15 @@ impl Fleet {
         }
     }
 
-    /// Rejects a job that conflicts with a job on any of the endpoint's volumes over the same
-    /// backup folder. The backups of a volume share chunks, so deleting a backup needs exclusive
-    /// access to that folder.
+    /// Rejects a job that conflicts with a job on any volume over the same backup folder. The backups
+    /// of a volume share chunks, so deleting a backup needs exclusive access to that folder.
     fn check_folder(&self, volume: &Volume, work: &VolumeWork) -> Result<(), Rejection> {
-        let deletes = |work: &VolumeWork| matches!(work, VolumeWork::DropBackup { .. });
-        let others = self.busy_volumes().filter(|other| other.endpoint() == volume.endpoint());
-        for other in others {
+        let deletes = |work: &VolumeWork| {
+            matches!(work, VolumeWork::DropBackup { .. })
+                || self.has_safeguards() && matches!(work, VolumeWork::BackUp { keep: 1.., .. })
+        };
+        let owner = |it: &Volume| self.restore_source(it).map_or(it.endpoint(), |it| it.endpoint);
+        for other in self.busy_volumes().filter(|other| owner(other) == volume.endpoint()) {
             if let Some(other_work) = other.work()
                 && (deletes(work) || deletes(other_work))
                 && folder(other, other_work) == folder(volume, work)
