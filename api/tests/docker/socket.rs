@@ -99,7 +99,7 @@ fn unreachable_socket_shows_in_the_status_and_is_served_again_after_a_failover()
         cell.nodes[0].close_stream_port();
         cell.until(|fleet| fleet.scheduler_reports().values().any(is_unserved)).await;
         let status = admin.get("/overview").await["attention"].to_string();
-        assert!(status.contains("host-1 cannot be reached by scheduler 1"), "{status}");
+        assert!(status.contains(r#""host-1","summary":"cannot be reached"#), "{status}");
 
         cell.nodes[0].kill();
         cell.until(|fleet| fleet.incident_of(cell.nodes[0].host).is_some()).await;
