@@ -72,6 +72,32 @@ fn update_that_keeps_the_image_warns_if_its_tag_has_moved_or_is_gone() {
 }
 
 #[test]
+fn scale_down_just_after_the_death_of_a_host_keeps_the_task_that_still_runs() {
+    for dead_slot in [1, 2] {
+        with_networks(2, |cell| async move {
+            prepare(&cell).await;
+            let mut web = spec("web", "busybox");
+            web["Mode"] = json!({"Replicated": {"Replicas": 2}});
+            let created = cell.send("/services/create", web.clone()).await.expect(201);
+            let id = created["ID"].as_str().unwrap().parse().unwrap();
+            cell.until(|fleet| fleet.ready_replicas(id) == 2).await;
+            let fleet = cell.fleet();
+            let (dead, alive): (Vec<_>, Vec<_>) =
+                fleet.tasks_of(id).partition(|it| it.task().unwrap().slot == dead_slot);
+            let host = dead[0].state.charged().unwrap().0;
+            cell.nodes.iter().find(|it| it.host == host).unwrap().kill();
+            web["Mode"] = json!({"Replicated": {"Replicas": 1}});
+            update(&cell, &web).await.expect(200);
+            let serves = |fleet: &berth_scheduler::Fleet, id| {
+                fleet.container(id).is_some_and(|it| it.is_serving())
+            };
+            cell.until(|fleet| !serves(fleet, dead[0].id) || !serves(fleet, alive[0].id)).await;
+            assert!(serves(&cell.fleet(), alive[0].id));
+        });
+    }
+}
+
+#[test]
 fn disk_of_a_running_container_is_refused() {
     with_networks(1, |cell| async move {
         prepare(&cell).await;

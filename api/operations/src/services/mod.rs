@@ -10,6 +10,7 @@
 
 mod controller;
 mod definition;
+mod liveness;
 pub mod logs;
 pub mod lookup;
 mod plan;
@@ -74,6 +75,11 @@ pub async fn store(
         submit(context, view, CREATE_STEP, ServiceCommand::Create { id, spec }).await?;
         return Ok((id, warnings));
     }
+    if current.is_some_and(|it| {
+        spec.replicas < it.spec.replicas || spec.template.id != it.spec.template.id
+    }) {
+        liveness::await_dead_hosts(context, id).await;
+    }
     submit(context, view, UPDATE_STEP, ServiceCommand::Update { id, version, spec }).await?;
     if context.newest().hold_on(&berth_model::Record::Service(id)).is_some() {
         warnings.push(
@@ -96,6 +102,7 @@ pub async fn roll_back(
         view.fleet.service(id).filter(|_| !context.has_done(&view.fleet, ROLL_BACK_STEP))
     {
         plan::check_rollback(context, view, service).await?;
+        liveness::await_dead_hosts(context, id).await;
     }
     submit(context, view, ROLL_BACK_STEP, ServiceCommand::RollBack { id, version }).await
 }

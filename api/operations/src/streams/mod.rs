@@ -212,12 +212,26 @@ impl Streams {
         }
     }
 
+    /// Whether a connection to the host's node fails.
+    pub(crate) async fn is_unreachable(&self, host: &Host) -> bool {
+        matches!(self.connect(host, PROTOCOL_MIN).await, Err(StreamError::Unreachable { .. }))
+    }
+
     /// Connects to the node and sends the request.
     async fn send_request(
         &self,
         host: &Host,
         request: StreamRequest,
     ) -> Result<(Link, SocketAddr), StreamError> {
+        let (mut link, address) = self.connect(host, request.since()).await?;
+        let name = host.facts.name.clone();
+        let unreachable = |source| StreamError::Unreachable { host: name, address, source };
+        link.send(&ToNode::Request(request)).await.map_err(unreachable)?;
+        Ok((link, address))
+    }
+
+    /// Connects to a node that has at least this protocol version.
+    async fn connect(&self, host: &Host, protocol: u16) -> Result<(Link, SocketAddr), StreamError> {
         let name = &host.facts.name;
         let address = address_of(host).await?;
         let unreachable = |source| StreamError::Unreachable { host: name.clone(), address, source };
@@ -231,11 +245,10 @@ impl Streams {
             build: env!("CARGO_PKG_VERSION").to_owned(),
             features: Vec::new(),
         };
-        if link.hello(&hello).await.map_err(unreachable)? < request.since() {
+        if link.hello(&hello).await.map_err(unreachable)? < protocol {
             return Err(StreamError::Older(name.clone()));
         }
         link.set_limit(MESSAGE_MAX);
-        link.send(&ToNode::Request(request)).await.map_err(unreachable)?;
         Ok((link, address))
     }
 
