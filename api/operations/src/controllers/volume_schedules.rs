@@ -122,7 +122,10 @@ fn due(
             && waits_longer
         {
             let record = berth_model::Record::VolumeSchedule(volume.endpoint(), name.to_owned());
-            let keep = if fleet.hold_on(&record).is_some() { 0 } else { schedule.keep };
+            // A user who tries one backup after another must not lose the oldest ones.
+            let is_kept =
+                fleet.hold_on(&record).is_some() || restored_at(volume, schedule).is_some();
+            let keep = if is_kept { 0 } else { schedule.keep };
             let work = work(&VolumeSchedule { keep, ..schedule.clone() }, name_at(name, now));
             if is_possible(fleet, volume, &work) {
                 due.insert(volume.id, (attempt_at, name, work));
@@ -147,6 +150,7 @@ fn start_times<'a>(
         let is_regular = at <= now
             && at == due_since(volume, name, schedule, now)
             && at > volume.meta.created_at
+            && restored_at(volume, schedule).is_none()
             && volume.job.as_ref().is_none_or(|it| matches!(it.state, JobState::Done { .. }))
             && is_possible(fleet, volume, &work(schedule, name.to_owned()));
         let group = if is_regular {
@@ -217,9 +221,19 @@ fn due_since(volume: &Volume, name: &str, schedule: &VolumeSchedule, now: Timest
             times.filter(|at| at.0 <= now.0.saturating_add(MINUTE_MS)).max()
         }
     };
-    newest.map_or(volume.meta.created_at.min(now), |at| {
+    let regular = newest.map_or(volume.meta.created_at.min(now), |at| {
         Timestamp(at.0.saturating_add(every_ms(schedule)))
-    })
+    });
+    restored_at(volume, schedule).map_or(regular, |at| at.min(regular))
+}
+
+/// Returns the time of the volume's last job, if that has replaced the contents. A backup is then due,
+/// or the next restore would return to the replaced ones.
+fn restored_at(volume: &Volume, schedule: &VolumeSchedule) -> Option<Timestamp> {
+    use VolumeWork::{BringBack, Restore, Revert};
+    let job = volume.job.as_ref().filter(|_| schedule.store.is_some())?;
+    let replaces = matches!(job.work, Restore { .. } | Revert { .. } | BringBack { .. });
+    (replaces && matches!(job.state, JobState::Done { .. })).then_some(job.since)
 }
 
 fn time_in(name: &str) -> Option<Timestamp> {

@@ -53,13 +53,15 @@ impl<'a> Backup<'a> {
         self.details.volume.projects(&self.details.origin.uses)
     }
 
-    /// Whether this backup may have the data of `old`, which has moved: to another disk, or into or out
-    /// of a pod.
-    fn supersedes(self, old: Backup) -> bool {
+    fn shares_path(self, other: Backup) -> bool {
         let paths = |it: Backup| it.details.volume.paths(&it.details.origin.uses);
-        let shares_path = paths(self).iter().any(|a| paths(old).iter().any(|b| overlap(a, b)));
+        paths(self).iter().any(|a| paths(other).iter().any(|b| overlap(a, b)))
+    }
+
+    /// Whether the data of `old` may have moved here, into or out of a pod.
+    fn is_across_pod_from(self, old: Backup) -> bool {
         let has_pod = self.details.volume.is_of_pod() || old.details.volume.is_of_pod();
-        shares_path || has_pod && !self.projects().is_disjoint(&old.projects())
+        has_pod && !self.projects().is_disjoint(&old.projects())
     }
 
     pub fn time(self) -> &'a str {
@@ -160,12 +162,15 @@ impl<'a> Choice<'a> {
         let (former, current): (Vec<&Backup>, Vec<_>) = newest.iter().partition(is_former);
         for old in former {
             let (volume, path) = (old.entry.volume.as_str(), old.path());
-            let is_replaced = volume != FILES_VOLUME && volumes.others.contains(volume)
-                || current.iter().any(|it| it.supersedes(*old));
-            self.warnings.push(match is_replaced {
-                true => format!("{path} is not restored, because its project no longer had that volume at a later backup"),
-                false => format!("{path} is restored too, although its project no longer had that volume at a later backup"),
-            });
+            let has_moved = current.iter().any(|it| it.shares_path(*old));
+            let is_replaced = has_moved
+                || volume != FILES_VOLUME && volumes.others.contains(volume)
+                || current.iter().any(|it| it.is_across_pod_from(*old));
+            let verdict =
+                if is_replaced { "is not restored, because" } else { "is restored too, although" };
+            self.warnings.extend((!has_moved).then(|| {
+                format!("{path} {verdict} its project no longer had that volume at a later backup")
+            }));
             if is_replaced {
                 by_volume.remove(volume);
             }

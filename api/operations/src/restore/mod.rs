@@ -178,7 +178,11 @@ fn with_advice(context: &Context, error: berth_scheduler::SubmitError) -> Operat
     else {
         return error.into();
     };
-    let why = crate::outcome::rejection_message(&context.newest(), why);
+    let why = if let VolumeHeld { volume, holder } = why {
+        format!("container {holder} mounts volume {volume}")
+    } else {
+        crate::outcome::rejection_message(&context.newest(), why)
+    };
     let message = format!(
         "{why}; nothing was restored, so run `berth compose down` or stop the containers, and try again"
     );

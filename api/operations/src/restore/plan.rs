@@ -90,6 +90,14 @@ impl Request<'_> {
                 "{} does not list its directories; if it has no {it}, the restored one is empty, so check it with `berth files ls`",
                 backup.path()
             )));
+            let is_unwritten = |path: &&String| {
+                matches!(name, DataName::Project(_))
+                    && backup.details.origin.uses.iter().all(|it| it.path.as_ref() != Some(*path))
+            };
+            warnings.extend(directory.as_ref().filter(is_unwritten).map(|_| format!(
+                "all of {} is restored, because its data has no disk of its own; `berth compose up` or `berth files push` updates the files that containers only read",
+                target.title()
+            )));
             if let Some(old) =
                 directory.as_ref().filter(|it| *it != target.title() && overlap(it, target.title()))
             {
@@ -108,8 +116,10 @@ impl Request<'_> {
                 disk.volume.file_disk_directory().is_none()
                     && parts.keys().any(|it| is_within(path, it.title()))
             };
+            let gets_own_disk = |used: &DataUse| parts.keys().any(|it| used.is_within(it.title()));
             if !parts.keys().any(|it| it.find(view) == Some(disk.volume))
                 && !disk.paths.iter().any(is_hidden)
+                && !disk.uses.iter().any(gets_own_disk)
             {
                 warnings.push(format!("{} has no backup, and stays as it is", disk.title()));
             }

@@ -6,22 +6,23 @@ use super::data;
 use crate::verbs::connection::Connection;
 use crate::verbs::rejection::with_host_reasons;
 use anyhow::{Context, Result, ensure};
-use berth_cli_base::{pages, progress};
+use berth_cli_base::{clock, pages, progress};
 use berth_client::view::{
-    DataJob, DataJobRequest, DataJobView, DataJobsView, DatastoreChange, EndpointPolicyPatch,
-    RestoreOptions, SYSTEM_ENDPOINT, VolumeStoreRequest,
+    ContainerVmView, DataJob, DataJobRequest, DataJobView, DataJobsView, DatastoreChange,
+    DrainedVolumeView, EndpointPolicyPatch, RestoreOptions, SYSTEM_ENDPOINT, StateView,
+    StopRequest, VolumeStoreRequest, VolumeView,
 };
 use berth_client::{Client, WriteOptions};
 use berth_model::files::FILES_VOLUME;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Replace a lost datastore, and restore its volumes from their newest backups.
 ///
-/// Points its volume stores to another datastore, and removes the containers whose own disk was on it.
+/// Points its volume stores to another datastore, removes the containers whose own disk was on it, and stops those that mount its volumes.
 /// Without --yes, only shows the plan.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:\n  berth datastore recover ssd-1 --to ssd-2 --from vault --yes")]
@@ -114,15 +115,7 @@ pub async fn run(
             }
         }
     }
-    // A container holds its volumes until its host has stopped it.
-    let stopped = async {
-        for listed in &contents.volumes {
-            while client.volume(&listed.volume).await.is_ok_and(|it| it.holder.is_some()) {
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-        }
-    };
-    let _ = tokio::time::timeout(REMOVAL_TIMEOUT, stopped).await;
+    stop_holders(&client, &contents.volumes).await?;
     for endpoint in &endpoints {
         let files = format!("{endpoint}/{FILES_VOLUME}");
         let has_backup =
@@ -144,6 +137,43 @@ pub async fn run(
         "these volumes have no backup in {from}; use another store, or `berth volume forget`: {}",
         left.join(", ")
     );
+    Ok(())
+}
+
+/// Stops the containers that still mount the volumes. A run on a dead host cannot fail over without
+/// them, so it ends only once it has a stop order.
+async fn stop_holders(client: &Client, volumes: &[DrainedVolumeView]) -> Result<()> {
+    let kill = StopRequest { signal: None, grace_seconds: Some(0) };
+    let mut users = BTreeSet::new();
+    for DrainedVolumeView { volume, .. } in volumes {
+        let Ok(VolumeView { meta, users: own, .. }) = client.volume(volume).await else { continue };
+        users.extend(own.iter().map(|it| format!("{}/{it}", meta.endpoint)));
+    }
+    for name in users {
+        let is_stopped = |it: ContainerVmView| {
+            use StateView::{Created, Exited, Removing};
+            matches!(it.state, Created | Exited { .. } | Removing)
+        };
+        if client.container_vm(&name).await.map_or(true, is_stopped) {
+            continue;
+        }
+        progress::line(&match client.stop_container_vm(&name, &kill, &WriteOptions::NONE).await {
+            Ok(_) => format!("stopped container {name}; start it again after the recovery"),
+            Err(error) => format!("warning: container {name} was not stopped: {error}"),
+        });
+    }
+    let deadline = clock::now() + STOP_TIMEOUT;
+    for DrainedVolumeView { volume, .. } in volumes {
+        while let Some(holder) = client.volume(volume).await.ok().and_then(|it| it.holder) {
+            if clock::now() >= deadline {
+                progress::line(&format!(
+                    "warning: container {holder} has not stopped; if its host is powered off, run `berth host fence`, and repeat this command"
+                ));
+                break;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
     Ok(())
 }
 

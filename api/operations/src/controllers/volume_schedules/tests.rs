@@ -58,6 +58,22 @@ fn snapshot_name_contains_schedule_name_and_timestamp() {
 }
 
 #[test]
+fn restore_makes_a_backup_due_that_deletes_no_older_one() {
+    let mut cell = Cell::new(1);
+    hourly(&mut cell, "hourly", "db", Some("vault"));
+    let restore = VolumeWork::Restore { store: "vault".to_owned(), backup: "a/b".to_owned() };
+    for _ in 0..2 {
+        cell.start_job(restore.clone());
+        cell.done();
+        let (_, work) = due(&cell.fleet, &LastAttempts::new(), Timestamp(cell.time)).remove(0);
+        assert!(matches!(work, VolumeWork::BackUp { keep: 0, .. }), "{work:?}");
+        cell.start_job(work);
+        cell.done();
+        assert_eq!(check(&cell, 0), []);
+    }
+}
+
+#[test]
 fn scheduled_job_is_due_again_after_interval_unless_volume_is_busy() {
     let mut cell = cell();
     hourly(&mut cell, "hourly", "db", None);
