@@ -181,9 +181,14 @@ async fn format(
     // Force 4 KiB blocks, because a small file system defaults to 1 KiB blocks, which work badly
     // once it is enlarged. Initialise the inode tables now, or each guest kernel would do so in the
     // background. Reserve no blocks for root, because containers usually run as root anyway.
+    // Each flex group has its own bitmaps. With the default of 16 block groups in each, those of an
+    // empty terabyte are in 512 places, which every full backup reads.
+    let flex_group = if size >= Bytes::gib(128) { "256" } else { "16" };
     let arguments = [
         "-q",
         "-F",
+        "-G",
+        flex_group,
         "-b",
         "4096",
         "-m",

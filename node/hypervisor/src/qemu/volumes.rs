@@ -235,6 +235,15 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn empty_volume_of_a_terabyte_has_little_to_back_up() {
+        let root = tempfile::tempdir().unwrap();
+        let disk = disk(root.path(), 1, Bytes::gib(1024));
+        check(&disk).await.unwrap();
+        let length = fs::metadata(disk.path()).unwrap().len();
+        assert!(length < 32 << 20, "{length} bytes");
+    }
+
+    #[tokio::test]
     async fn interrupted_creation_is_completed_without_leftover_files() {
         let root = tempfile::tempdir().unwrap();
         let disk = disk(root.path(), 1, Bytes::mib(16));
