@@ -106,7 +106,9 @@ fn new_cell_restores_each_project_from_s3_with_one_command() {
 
     claim("a project that is named after its renamed directory does not start with empty volumes");
     fs::rename(home.join("blog"), home.join("news")).expect("a rename");
-    site.check_refused("news", "compose up -d", "berth compose -p blog up");
+    for line in ["compose create", "compose up -d"] {
+        site.check_refused("news", line, "berth compose -p blog up");
+    }
 }
 
 #[test]
@@ -147,12 +149,8 @@ fn project_returns_after_the_loss_of_its_datastore_of_a_volume_and_of_a_chunk() 
     claim("a volume that was removed by mistake returns, although a later backup lacks it");
     site.ok("", "volume backup project:wiki --to backups");
     site.ok("wiki", "compose down -v");
-    let listed = site.ok("", "volume backups --from backups");
-    let names = listed.split_whitespace().filter_map(|it| it.strip_prefix("wiki_pages/"));
-    let complete = names.max().expect("a backup");
     site.ok("", "volume backup project:wiki --to backups");
-    site.check_refused("", "volume restore project:wiki --from backups", complete);
-    site.ok("", &format!("volume restore project:wiki --from backups {complete}"));
+    site.ok("", "volume restore project:wiki --from backups");
     check();
 
     claim("a missing chunk is named, and --partial restores the rest");

@@ -206,8 +206,7 @@ impl Disk<'_> {
         }
     }
 
-    /// Returns a path on the disk that is not part of `name`: one that a container has written, or
-    /// one of `pushed`.
+    /// Returns a written or `pushed` path on the disk that is not part of `name`.
     pub fn other_data<'p>(&'p self, name: &DataName, pushed: &'p [String]) -> Option<&'p str> {
         let (written, checkouts): (Vec<&String>, Vec<&String>) = match name {
             DataName::Directory(path) => (vec![path], Vec::new()),

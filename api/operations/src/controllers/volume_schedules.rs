@@ -25,6 +25,8 @@ use std::time::Duration;
 
 /// The interval between checks for scheduled jobs that are due.
 const PERIOD: Duration = Duration::from_secs(30);
+/// Follows the name of a schedule in that of its extra backup after a restore.
+const RESTORED_SUFFIX: &str = ".restored";
 const MINUTE_MS: u64 = 60_000;
 /// The retry delay of a scheduled volume job, counted from the start of the failed job or from the
 /// rejection of the command to start it.
@@ -121,18 +123,30 @@ fn due(
             && !failed_recently(volume, now)
             && waits_longer
         {
-            let record = berth_model::Record::VolumeSchedule(volume.endpoint(), name.to_owned());
-            // A user who tries one backup after another must not lose the oldest ones.
-            let is_kept =
-                fleet.hold_on(&record).is_some() || restored_at(volume, schedule).is_some();
-            let keep = if is_kept { 0 } else { schedule.keep };
-            let work = work(&VolumeSchedule { keep, ..schedule.clone() }, name_at(name, now));
+            let work = next_work(fleet, volume, (name, schedule), now);
             if is_possible(fleet, volume, &work) {
                 due.insert(volume.id, (attempt_at, name, work));
             }
         }
     }
     due.into_iter().map(|(id, (_, name, work))| ((id, name.to_owned()), work)).collect()
+}
+
+fn next_work(
+    fleet: &Fleet,
+    volume: &Volume,
+    (name, schedule): (&str, &VolumeSchedule),
+    now: Timestamp,
+) -> VolumeWork {
+    let (mut series, mut keep) = (name.to_owned(), schedule.keep);
+    // A user who tries one backup after another must not push them out of the schedule's series.
+    if restored_at(volume, schedule).is_some() && regular_time(volume, name, schedule, now) > now {
+        series.push_str(RESTORED_SUFFIX);
+        keep = fleet.volume_schedule(volume.endpoint(), &series).map_or(1, |_| 0);
+    }
+    let record = berth_model::Record::VolumeSchedule(volume.endpoint(), name.to_owned());
+    let keep = if fleet.hold_on(&record).is_some() { 0 } else { keep };
+    work(&VolumeSchedule { keep, ..schedule.clone() }, name_at(&series, now))
 }
 
 /// Returns the time of each schedule's next job on each volume, except for jobs that wait for a peer.
@@ -209,9 +223,19 @@ fn scheduled(fleet: &Fleet) -> impl Iterator<Item = (&Volume, &str, &VolumeSched
     })
 }
 
-/// Returns the time at which the schedule's next job becomes due. The first job is due when the
-/// volume is created.
+/// Returns the time at which the schedule's next job becomes due.
 fn due_since(volume: &Volume, name: &str, schedule: &VolumeSchedule, now: Timestamp) -> Timestamp {
+    let regular = regular_time(volume, name, schedule, now);
+    restored_at(volume, schedule).map_or(regular, |at| at.min(regular))
+}
+
+/// The first job is due when the volume is created.
+fn regular_time(
+    volume: &Volume,
+    name: &str,
+    schedule: &VolumeSchedule,
+    now: Timestamp,
+) -> Timestamp {
     let newest = match &schedule.store {
         Some(store) => volume.backups.get(&format!("{store}/{name}")).copied(),
         None => {
@@ -221,10 +245,9 @@ fn due_since(volume: &Volume, name: &str, schedule: &VolumeSchedule, now: Timest
             times.filter(|at| at.0 <= now.0.saturating_add(MINUTE_MS)).max()
         }
     };
-    let regular = newest.map_or(volume.meta.created_at.min(now), |at| {
+    newest.map_or(volume.meta.created_at.min(now), |at| {
         Timestamp(at.0.saturating_add(every_ms(schedule)))
-    });
-    restored_at(volume, schedule).map_or(regular, |at| at.min(regular))
+    })
 }
 
 /// Returns the time of the volume's last job, if that has replaced the contents. A backup is then due,

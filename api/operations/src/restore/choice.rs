@@ -23,8 +23,8 @@ pub(super) struct Choice<'a> {
 pub(super) struct Volumes<'a> {
     /// The volumes of the data that is being restored.
     pub known: BTreeSet<&'a str>,
-    /// The other volumes that hold data.
-    pub others: BTreeSet<&'a str>,
+    /// All volumes that hold data.
+    pub with_data: BTreeSet<&'a str>,
 }
 
 impl<'a> Backup<'a> {
@@ -91,9 +91,9 @@ pub(super) fn choose<'a>(
         by_volume.entry(&backup.entry.volume).or_default().push(backup);
     }
     let mut choice = Choice::default();
-    choice.follow_members(&mut by_volume, name, volumes);
+    let former = choice.follow_members(&mut by_volume, name, volumes);
     drop_former_disks(&mut by_volume);
-    choice.add_newest(&by_volume);
+    choice.add_newest(&by_volume, &former);
     if until.is_none() {
         choice.name_alternatives(&entries);
     }
@@ -130,13 +130,14 @@ fn drop_former_disks(by_volume: &mut BTreeMap<&str, Vec<Backup>>) {
 
 impl<'a> Choice<'a> {
     /// A project needs the volumes that its newest backup lists. An earlier volume may have been removed
-    /// by mistake, so it is restored too, unless that would hide or replace newer data.
+    /// by mistake, so it is restored too, unless that would hide or replace newer data. Returns the names of
+    /// the earlier volumes.
     fn follow_members(
         &mut self,
         by_volume: &mut BTreeMap<&str, Vec<Backup<'a>>>,
         name: &DataName,
         volumes: &Volumes,
-    ) {
+    ) -> BTreeSet<&'a str> {
         let mut newest = Vec::from_iter(by_volume.values().filter_map(|all| all.last().copied()));
         newest.sort_by_key(|it| it.time());
         let is_meant = |project: &String| {
@@ -160,21 +161,23 @@ impl<'a> Choice<'a> {
             !projects.is_empty() && projects.iter().all(lacks)
         };
         let (former, current): (Vec<&Backup>, Vec<_>) = newest.iter().partition(is_former);
-        for old in former {
+        for old in former.iter().copied().copied() {
             let (volume, path) = (old.entry.volume.as_str(), old.path());
-            let has_moved = current.iter().any(|it| it.shares_path(*old));
-            let is_replaced = has_moved
-                || volume != FILES_VOLUME && volumes.others.contains(volume)
-                || current.iter().any(|it| it.is_across_pod_from(*old));
-            let verdict =
-                if is_replaced { "is not restored, because" } else { "is restored too, although" };
-            self.warnings.extend((!has_moved).then(|| {
-                format!("{path} {verdict} its project no longer had that volume at a later backup")
-            }));
-            if is_replaced {
+            let why = "its project no longer had that volume at a later backup";
+            let is_in_use = volume != FILES_VOLUME && volumes.with_data.contains(volume);
+            if old.details.volume.anonymous || current.iter().any(|it| it.shares_path(old)) {
                 by_volume.remove(volume);
+            } else if is_in_use && volumes.known.contains(volume) {
+                by_volume.remove(volume);
+                self.gaps.push(format!("{path} would replace newer data, and {why}"));
+            } else if is_in_use || current.iter().any(|it| it.is_across_pod_from(old)) {
+                by_volume.remove(volume);
+                self.warnings.push(format!("{path} is not restored, because {why}"));
+            } else {
+                self.warnings.push(format!("{path} is restored too, although {why}"));
             }
         }
+        former.into_iter().map(|it| it.entry.volume.as_str()).collect()
     }
 
     /// The newest backup may not be the wanted one, as when it is of a new, empty volume.
@@ -203,7 +206,7 @@ impl<'a> Choice<'a> {
 
     /// If the newest backups of one container's volumes are from different instants, but earlier ones
     /// are not, the user must choose.
-    fn add_newest(&mut self, by_volume: &BTreeMap<&str, Vec<Backup<'a>>>) {
+    fn add_newest(&mut self, by_volume: &BTreeMap<&str, Vec<Backup<'a>>>, former: &BTreeSet<&str>) {
         let has_peers = |backup: &Backup, depth: usize| {
             let origin = &backup.details.origin;
             let is_simultaneous = |it: &Backup| {
@@ -224,7 +227,10 @@ impl<'a> Choice<'a> {
                 .rfind(|it| !it.details.origin.peers.is_empty() && has_peers(it, usize::MAX))
             {
                 Some(it) => {
-                    self.gaps.push(format!("{why}, but all have a backup {}", it.entry.name))
+                    // A volume that has left its project never catches up.
+                    let is_former = former.contains(newest.entry.volume.as_str());
+                    let list = if is_former { &mut self.warnings } else { &mut self.gaps };
+                    list.push(format!("{why}, but all have a backup {}", it.entry.name));
                 }
                 None => self.warnings.push(why),
             }

@@ -187,8 +187,8 @@ impl Request<'_> {
             }
             _ => backup.holds(name),
         };
-        let others = BTreeSet::from_iter(inventory.with_data().map(|it| it.volume.name.as_str()));
-        let volumes = Volumes { others: &others - &known, known };
+        let with_data = inventory.with_data().map(|it| it.volume.name.as_str()).collect();
+        let volumes = Volumes { known, with_data };
         let until = options.backup.as_deref().and_then(|it| it.rsplit('/').next());
         let mut sources = BTreeMap::<EndpointId, Vec<&CatalogEntry>>::new();
         catalog.iter().for_each(|it| sources.entry(it.endpoint).or_default().push(it));

@@ -104,12 +104,36 @@ fn project_has_the_volumes_of_its_newest_backup_and_a_missing_one_needs_the_flag
 #[test]
 fn volume_that_was_removed_from_its_project_is_restored_unless_newer_data_has_its_place() {
     let members = [("shop".to_owned(), ["berth-files-1".to_owned()].into())].into();
+    let with_peer = |it: &mut BackupDetails, peer: &str| {
+        (it.origin.peers, it.origin.instant) = ([peer.to_owned()].into(), Some(1));
+    };
     let catalog = [
-        plain("db/n-1", "shop"),
+        backup("db/n-1", "shop", |it| with_peer(it, "berth-files-1")),
+        backup("0123/n-1", "shop", |it| it.volume.anonymous = true),
         plain("berth-files/n-1", "shop=/shop/data"),
+        backup("berth-files-1/n-1", "shop=/shop/data", |it| with_peer(it, "db")),
         backup("berth-files-1/n-2", "shop=/shop/data", |it| it.origin.members = members),
     ];
     assert_eq!(check(&catalog, "project:shop", |_| {}), "db<db/n-1 /shop/data<berth-files-1/n-2");
+}
+
+#[test]
+fn backup_of_a_removed_volume_replaces_a_later_one_of_its_name_only_if_it_is_named() {
+    let mut cell = Cell::new(1);
+    cell.wait_with_volume(1, true);
+    cell.run(1, 1);
+    let view = View { fleet: cell.fleet.into(), endpoint: ENDPOINT, shows_builder: false };
+    let members = [("shop".to_owned(), ["db".to_owned()].into())].into();
+    let catalog =
+        [plain("data-1/n-1", "shop"), backup("db/n-2", "shop", |it| it.origin.members = members)];
+    let (name, mut options) = (&"endpoint:default".parse().unwrap(), RestoreOptions::default());
+    let refused = Request { view: &view, name, options: &options }.plan(&catalog).err().unwrap();
+    assert!(refused.message.starts_with("data-1/n-1 would replace newer data"), "{refused}");
+    options.backup = Some("n-1".into());
+    assert_eq!(
+        Request { view: &view, name, options: &options }.plan(&catalog).unwrap().parts.len(),
+        1
+    );
 }
 
 #[test]

@@ -7,14 +7,21 @@ use super::command_line::CommandLine;
 use super::in_pod;
 use super::project::Project;
 use crate::project::{docker, files, local};
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, ensure};
 use berth_model::files::{FileKind, FileState, overlap};
 use berth_model::notation::escape_line;
 use berth_model::volume_data::{COMPOSE_PROJECT_LABEL, Contents, DataUse, moved_path};
 use std::collections::BTreeSet;
 use std::fs;
 
-pub fn check(project: &Project, line: &CommandLine, writable: &BTreeSet<String>) -> Result<()> {
+/// If no container `starts`, data under another path is only a warning, because a restore into the new
+/// directories may follow.
+pub fn check(
+    project: &Project,
+    line: &CommandLine,
+    writable: &BTreeSet<String>,
+    starts: bool,
+) -> Result<()> {
     let here = &project.directory;
     let former = remember(here);
     let Contents { uses, restored } =
@@ -60,13 +67,15 @@ pub fn check(project: &Project, line: &CommandLine, writable: &BTreeSet<String>)
             let moves = pairs.iter().map(|it| {
                 format!("berth files mv {} {}", quoted(it), quoted(&moved_path(it, old, here)))
             });
-            bail!(
+            let text = format!(
                 "the project's newest data is at {}. To bring it here, run:\n  berth compose -p {} down && {}\n\
                  To start without it, run `berth compose --keep-path up`",
                 escape_line(path),
                 quoted(name),
                 Vec::from_iter(moves).join(" && ")
             );
+            ensure!(!starts, text);
+            berth_cli_base::progress::line(&format!("warning: {text}"));
         }
     }
     Ok(())

@@ -94,6 +94,9 @@ pub fn start(mut line: CommandLine, project: &Project) -> Result<()> {
     }
     let relay = Relay::start(&pod.name)?;
     shape.volumes.iter().try_for_each(|name| pod.declare_external(&relay, name, &all))?;
+    if !line.keep_path {
+        pod_volumes::check_none_left_outside(project, &relay.run(["volume", "ls", "--quiet"])?)?;
+    }
     images::copy(&relay, &images)?;
     docker::exec(relay.docker().args(line.arguments()))
 }

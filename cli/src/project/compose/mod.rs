@@ -74,15 +74,10 @@ pub fn run(
         let written = sources::mounted(&project, Some(&line))?
             .into_iter()
             .filter(|(_, used)| used.is_written);
-        match former_path::check(&project, &line, &written.map(|(path, _)| path).collect()) {
-            // Nothing starts yet, and a restore into the new directories may follow.
-            Err(why) if line.command == "create" => {
-                berth_cli_base::progress::line(&format!("warning: {why:#}"))
-            }
-            checked => checked?,
-        }
         let (wants_pod, has_pod) =
             (line.pod || project.asks_for_pod()?, in_pod::projects()?.contains(&project.name));
+        let starts = line.command != "create" || wants_pod || has_pod;
+        former_path::check(&project, &line, &written.map(|(path, _)| path).collect(), starts)?;
         if line.leave_pod {
             ensure!(!wants_pod, "--leave-pod contradicts --pod and x-berth.pod; remove those");
             has_pod.then(|| pod_volumes::leave(&project, &line)).transpose()?;

@@ -68,6 +68,19 @@ pub fn check_current(project: &Project, kept: &BTreeSet<String>) -> Result<()> {
     Ok(())
 }
 
+/// Refuses to create an empty volume in a pod if the endpoint has the project's volume of that name.
+/// `in_pod` has the names of the pod's volumes, one on each line.
+pub fn check_none_left_outside(project: &Project, in_pod: &str) -> Result<()> {
+    for name in own_volumes(project).filter_map(|(_, it)| text(&it["name"])) {
+        ensure!(
+            in_pod.lines().any(|it| it == name) || inspect(&name)?.is_none(),
+            "the pod was created without volume {name} of the endpoint. To use it, declare it with `external: true` and \
+             `name: {name}`.\nTo start with an empty one, run `berth compose --keep-path up`"
+        );
+    }
+    Ok(())
+}
+
 /// Returns the options that label a new pod's volume. With the labels of the volumes in it, their
 /// schedules cover it.
 pub fn labels_of_pod(project: &Project, kept: &BTreeSet<String>) -> Vec<String> {

@@ -8,9 +8,9 @@ use crate::verbs::rejection::with_host_reasons;
 use anyhow::{Context, Result, ensure};
 use berth_cli_base::{clock, pages, progress};
 use berth_client::view::{
-    ContainerVmView, DataJob, DataJobRequest, DataJobView, DataJobsView, DatastoreChange,
-    DrainedVolumeView, EndpointPolicyPatch, RestoreOptions, SYSTEM_ENDPOINT, StateView,
-    StopRequest, VolumeStoreRequest, VolumeView,
+    DataJob, DataJobRequest, DataJobView, DataJobsView, DatastoreChange, DrainedVolumeView,
+    EndpointPolicyPatch, RestoreOptions, SYSTEM_ENDPOINT, StateView, StopRequest,
+    VolumeStoreRequest, VolumeView,
 };
 use berth_client::{Client, WriteOptions};
 use berth_model::files::FILES_VOLUME;
@@ -22,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Replace a lost datastore, and restore its volumes from their newest backups.
 ///
-/// Points its volume stores to another datastore, removes the containers whose own disk was on it, and stops those that mount its volumes.
+/// Points its volume stores to another datastore, removes the containers whose own disk was on it, and stops the users of its volumes.
 /// Without --yes, only shows the plan.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:\n  berth datastore recover ssd-1 --to ssd-2 --from vault --yes")]
@@ -87,11 +87,29 @@ pub async fn run(
     };
     // The dry run also fails if the datastore is not lost.
     let plan = restore_all(true).await?;
+    let mut unsaved = Vec::new();
+    for endpoint in &endpoints {
+        let files = format!("{endpoint}/{FILES_VOLUME}");
+        let has_backup =
+            plan.jobs.iter().any(|it| it.data == format!("{endpoint}: {FILES_VOLUME}"));
+        let is_lost = !has_backup && contents.volumes.iter().any(|it| it.volume == files);
+        if is_lost && has_only_pushed_files(&client, endpoint).await? {
+            unsaved.push(endpoint);
+        }
+    }
     if !yes {
         contents
             .container_vms
             .iter()
             .for_each(|it| progress::line(&format!("would remove container {it}")));
+        for name in users_of(&client, &contents.volumes).await {
+            progress::line(&format!("would kill container {name}"));
+        }
+        for endpoint in &unsaved {
+            progress::line(&format!(
+                "would give up the pushed files of endpoint {endpoint}, which have no backup"
+            ));
+        }
         data::finish(&client, plan, false, connection.output).await?;
         anyhow::bail!(
             "nothing was changed; if {lost} is lost for good, repeat the command with --yes"
@@ -116,13 +134,16 @@ pub async fn run(
         }
     }
     stop_holders(&client, &contents.volumes).await?;
-    for endpoint in &endpoints {
-        let files = format!("{endpoint}/{FILES_VOLUME}");
-        let has_backup =
-            plan.jobs.iter().any(|it| it.data == format!("{endpoint}: {FILES_VOLUME}"));
-        if !has_backup && contents.volumes.iter().any(|it| it.volume == files) {
-            replace_pushed_files(&client, endpoint).await?;
-        }
+    for endpoint in unsaved {
+        let volume = format!("{endpoint}/{FILES_VOLUME}");
+        progress::line(&match client.forget_volume(&volume, &WriteOptions::NONE).await {
+            Ok(()) => format!(
+                "warning: the pushed files of endpoint {endpoint} have no backup, and are lost; `berth compose up` pushes your local ones"
+            ),
+            Err(error) => format!(
+                "warning: the pushed files of endpoint {endpoint} cannot be replaced: {error}"
+            ),
+        });
     }
     contents
         .images
@@ -144,19 +165,7 @@ pub async fn run(
 /// them, so it ends only once it has a stop order.
 async fn stop_holders(client: &Client, volumes: &[DrainedVolumeView]) -> Result<()> {
     let kill = StopRequest { signal: None, grace_seconds: Some(0) };
-    let mut users = BTreeSet::new();
-    for DrainedVolumeView { volume, .. } in volumes {
-        let Ok(VolumeView { meta, users: own, .. }) = client.volume(volume).await else { continue };
-        users.extend(own.iter().map(|it| format!("{}/{it}", meta.endpoint)));
-    }
-    for name in users {
-        let is_stopped = |it: ContainerVmView| {
-            use StateView::{Created, Exited, Removing};
-            matches!(it.state, Created | Exited { .. } | Removing)
-        };
-        if client.container_vm(&name).await.map_or(true, is_stopped) {
-            continue;
-        }
+    for name in users_of(client, volumes).await {
         progress::line(&match client.stop_container_vm(&name, &kill, &WriteOptions::NONE).await {
             Ok(_) => format!("stopped container {name}; start it again after the recovery"),
             Err(error) => format!("warning: container {name} was not stopped: {error}"),
@@ -177,22 +186,27 @@ async fn stop_holders(client: &Client, volumes: &[DrainedVolumeView]) -> Result<
     Ok(())
 }
 
-/// Forgets the volume of pushed files if no container has written to it. The clients have those files.
-async fn replace_pushed_files(client: &Client, endpoint: &str) -> Result<()> {
-    let disks = client.coverage(endpoint).await?.items;
-    if disks.iter().any(|it| it.volume == FILES_VOLUME && !it.paths.is_empty()) {
-        return Ok(());
-    }
-    let volume = format!("{endpoint}/{FILES_VOLUME}");
-    progress::line(&match client.forget_volume(&volume, &WriteOptions::NONE).await {
-        Ok(()) => format!(
-            "warning: the pushed files of endpoint {endpoint} are lost; `berth compose up` pushes them again"
-        ),
-        Err(error) => {
-            format!("warning: the pushed files of endpoint {endpoint} cannot be replaced: {error}")
+/// Returns the containers that mount one of the volumes and are not stopped.
+async fn users_of(client: &Client, volumes: &[DrainedVolumeView]) -> BTreeSet<String> {
+    let mut users = BTreeSet::new();
+    for DrainedVolumeView { volume, .. } in volumes {
+        let Ok(VolumeView { meta, users: own, .. }) = client.volume(volume).await else { continue };
+        for name in own.iter().map(|it| format!("{}/{it}", meta.endpoint)) {
+            use StateView::{Created, Exited, Removing};
+            let state = client.container_vm(&name).await.map(|it| it.state);
+            if state.is_ok_and(|it| !matches!(it, Created | Exited { .. } | Removing)) {
+                users.insert(name);
+            }
         }
-    });
-    Ok(())
+    }
+    users
+}
+
+/// Whether the volume of pushed files has no known writable mount, and no backup in any store.
+async fn has_only_pushed_files(client: &Client, endpoint: &str) -> Result<bool> {
+    let mut disks = client.coverage(endpoint).await?.items;
+    disks.retain(|it| it.volume == FILES_VOLUME);
+    Ok(disks.iter().all(|it| it.paths.is_empty() && it.backed_up_at_ms.is_none()))
 }
 
 async fn redirect_stores(client: &Client, endpoint: &str, lost: &str, to: &str) -> Result<()> {

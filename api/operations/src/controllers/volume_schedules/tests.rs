@@ -58,15 +58,16 @@ fn snapshot_name_contains_schedule_name_and_timestamp() {
 }
 
 #[test]
-fn restore_makes_a_backup_due_that_deletes_no_older_one() {
+fn restore_makes_an_extra_backup_due_outside_the_series_of_the_schedule() {
     let mut cell = Cell::new(1);
     hourly(&mut cell, "hourly", "db", Some("vault"));
     let restore = VolumeWork::Restore { store: "vault".to_owned(), backup: "a/b".to_owned() };
-    for _ in 0..2 {
+    for expected in [("hourly", 2), ("hourly.restored", 1), ("hourly.restored", 1)] {
         cell.start_job(restore.clone());
         cell.done();
         let (_, work) = due(&cell.fleet, &LastAttempts::new(), Timestamp(cell.time)).remove(0);
-        assert!(matches!(work, VolumeWork::BackUp { keep: 0, .. }), "{work:?}");
+        let VolumeWork::BackUp { name, keep, .. } = &work else { panic!("{work:?}") };
+        assert_eq!((series(name).unwrap(), *keep), expected);
         cell.start_job(work);
         cell.done();
         assert_eq!(check(&cell, 0), []);
