@@ -150,7 +150,8 @@ fn project_returns_after_the_loss_of_its_datastore_of_a_volume_and_of_a_chunk() 
     site.ok("", "volume backup project:wiki --to backups");
     site.ok("wiki", "compose down -v");
     site.ok("", "volume backup project:wiki --to backups");
-    site.ok("", "volume restore project:wiki --from backups");
+    let restored = site.berth("", "volume restore project:wiki --from backups");
+    assert!(restored.code == Some(0) && restored.stderr.contains("restored too"), "{restored:?}");
     check();
 
     claim("a missing chunk is named, and --partial restores the rest");
