@@ -19,8 +19,9 @@ mod cell;
 use berth_api::v1::Limits;
 use berth_model::auth::token::Joiner;
 use berth_model::command::{CommandBody, NewToken, Principal};
+use berth_model::recovery::KEEPS_DISKS_LABEL;
 use berth_model::view::{HostPhase, bounds};
-use berth_model::volume::{DEFAULT_STORE, StorePlace};
+use berth_model::volume::{DEFAULT_STORE, KNOWN, StorePlace};
 use berth_model::{
     Bytes, ContainerVm, Credential, DatastoreId, Demand, EndpointId, FeatureLevel, Grant,
     HostFacts, HostState, MilliCpus, PlacementSpec, RequestId, ReservationId,
@@ -53,12 +54,13 @@ fn main() {
     });
 }
 
-/// Returns the description (`HostFacts`) of a simulated host that supports networks and live
-/// migration.
+/// Returns the description (`HostFacts`) of a simulated host that supports networks, live
+/// migration and restores.
 fn facts(number: usize, size: Size) -> HostFacts {
     let mut facts = node::facts(number, size);
     facts.labels.extend(node::network_labels(number));
     facts.labels.extend(node::migration_labels());
+    facts.labels.insert(KEEPS_DISKS_LABEL.to_owned(), KNOWN.to_owned());
     facts
 }
 
