@@ -13,10 +13,10 @@ use berth_client::view::{DataJob, JobStateView, RestoreOptions, VolumeJobRequest
 use berth_client::{Client, WriteOptions};
 use berth_model::files::FILES_VOLUME;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-/// Initial interval for polling a job. The interval doubles up to `INTERVAL_MAX`, because a
-/// snapshot takes under a second but a backup may take hours.
+/// Limits of the interval for polling a job. It is a tenth of the time so far, because a snapshot
+/// takes under a second but a backup may take hours.
 const INTERVAL_MIN: Duration = Duration::from_millis(50);
 const INTERVAL_MAX: Duration = Duration::from_secs(1);
 
@@ -308,14 +308,13 @@ pub async fn wait(
 ) -> Result<VolumeView> {
     let since = initial.job.as_ref().map(|job| job.since.clone()).unwrap_or_default();
     let mut view = initial;
-    let (mut tenths, mut interval) = (0, INTERVAL_MIN);
+    let (mut tenths, start) = (0, Instant::now());
     while let Some(percent) = progress(&view, &since)? {
         if percent / 10 > tenths {
             tenths = percent / 10;
             on_progress(tenths * 10)?;
         }
-        tokio::time::sleep(interval).await;
-        interval = INTERVAL_MAX.min(interval * 2);
+        tokio::time::sleep((start.elapsed() / 10).clamp(INTERVAL_MIN, INTERVAL_MAX)).await;
         view = fetch_volume(client, &view.id).await?;
     }
     Ok(view)

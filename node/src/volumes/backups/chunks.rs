@@ -2,8 +2,8 @@
 
 use berth_node_hypervisor::PIECE;
 use berth_wire::keys::Key;
+use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
-use sha2::{Digest as _, Sha256};
 use std::fmt;
 
 /// SHA-256 of a chunk's uncompressed contents. In an encrypted backup it is keyed, so that the name of
@@ -14,7 +14,9 @@ pub struct Digest([u8; 32]);
 
 impl Digest {
     pub fn of(content: &[u8], key: Option<&Key>) -> Digest {
-        let plain: [u8; 32] = Sha256::digest(content).into();
+        // Without the CPU's SHA extensions, ring is about twice as fast as sha2.
+        let mut plain = [0; 32];
+        plain.copy_from_slice(digest(&SHA256, content).as_ref());
         Digest(key.map_or(plain, |key| key.derive(b"backup chunk names").derive(&plain).0))
     }
 }
@@ -82,6 +84,12 @@ mod tests {
         let mut packed = pack(b"small");
         packed[..4].copy_from_slice(&u32::MAX.to_le_bytes());
         assert_eq!(unpack(&packed, Digest::of(b"small", None), None), None);
+    }
+
+    #[test]
+    fn digest_without_a_key_is_sha256() {
+        let expected = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
+        assert_eq!(Digest::of(b"abc", None).to_string(), expected);
     }
 
     #[test]
