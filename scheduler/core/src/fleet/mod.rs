@@ -77,6 +77,7 @@ pub(crate) use service::index::{Backends, ServiceIndex};
 #[cfg(any(test, feature = "testing"))]
 pub use visits::count_visits;
 pub(crate) use visits::visit;
+pub(crate) use volume::file_disks::detachable_file_disks;
 pub(crate) use volume::mounts::datastores_of_vm;
 pub use volume::server_steps::FileServerStep;
 

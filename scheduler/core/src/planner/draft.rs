@@ -1,8 +1,8 @@
 //! Plans under construction, and helper functions for waiting container VMs.
 
 use super::affinity_groups::AffinityGroups;
-use crate::fleet::Fleet;
 use crate::fleet::admit::Anchor;
+use crate::fleet::{Fleet, detachable_file_disks};
 use crate::placement::failover_capacity::{FailoverCapacity, restart_targets};
 use crate::placement::{PlacementQuery, Ticket, explain, explain_briefly};
 use berth_model::command::{Decision, PlaceItem};
@@ -93,7 +93,8 @@ pub(super) fn is_barrier(fleet: &Fleet, vm: &ContainerVm, decision: &Decision) -
             Victim::Reservation(_) => true,
             Victim::ContainerVm(id) => fleet.container(*id).is_some_and(|it| fleet.is_ready(it)),
         }),
-        Decision::Nowhere(_) => false,
+        // A refusal hands the file disks to file servers, and rules then count them no longer.
+        Decision::Nowhere(_) => !detachable_file_disks(vm).is_empty(),
     }
 }
 

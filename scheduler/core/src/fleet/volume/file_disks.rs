@@ -165,12 +165,7 @@ impl Fleet {
         at: ApplyContext,
         id: ContainerId,
     ) -> bool {
-        let is_waiting = |vm: &&ContainerVm| {
-            matches!(vm.state, VmState::Waiting { .. }) && !vm.spec.is_file_server()
-        };
-        let exported = self.container(id).filter(is_waiting).map(|vm| vm.spec.exported_volumes());
-        let volumes: Vec<VolumeId> =
-            exported.into_iter().flatten().map(|(volume, _)| volume).collect();
+        let volumes = self.container(id).map(detachable_file_disks).unwrap_or_default();
         let detach = |fleet: &mut Fleet| {
             for volume in &volumes {
                 fleet.release_storage_address(at, id, *volume);
@@ -223,4 +218,12 @@ impl Fleet {
             }
         }
     }
+}
+
+/// The file disks that a refusal of this container VM hands to file servers.
+pub(crate) fn detachable_file_disks(vm: &ContainerVm) -> Vec<VolumeId> {
+    if !matches!(vm.state, VmState::Waiting { .. }) || vm.spec.is_file_server() {
+        return Vec::new();
+    }
+    vm.spec.exported_volumes().map(|(volume, _)| volume).collect()
 }

@@ -15,7 +15,7 @@
 
 mod backups;
 mod contents;
-mod file_disks;
+pub(super) mod file_disks;
 mod files;
 pub(super) mod jobs;
 mod missing;
