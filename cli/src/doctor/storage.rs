@@ -70,11 +70,11 @@ fn examine(DatastoreOptions { name, path, .. }: &DatastoreOptions) -> Vec<Doctor
 fn try_locks(directory: &Path) -> io::Result<()> {
     let path = directory.join(format!(".probe-{:016x}", rand::random::<u64>()));
     let result = (|| {
-        let files = [File::create_new(&path)?, File::options().write(true).open(&path)?];
-        locks::lock_byte(&files[0], 0)?;
-        match locks::lock_byte(&files[1], 0) {
-            Ok(()) => Err(io::Error::other("the same lock was granted twice")),
-            Err(_) => Ok(()),
+        let files = [File::create_new(&path)?, File::open(&path)?];
+        locks::lock_byte(&files[0], locks::WRITES)?;
+        match locks::exclude_writers(&files[1])? {
+            true => Err(io::Error::other("a lock is not visible through another open file")),
+            false => Ok(()),
         }
     })();
     result.and(fs::remove_file(path))
@@ -88,9 +88,22 @@ fn mount_options(name: &str, mount: &Mount) -> Vec<DoctorFinding> {
             "use a disk",
         )];
     }
-    if !["nfs", "nfs4"].contains(&mount.kind.as_str()) {
-        return Vec::new();
+    let stays_evicted = |fix| {
+        let found =
+            format!("{name}: after Ceph evicts this host, the mount fails until it is renewed");
+        vec![warning(CHECK, found, fix)]
+    };
+    match mount.kind.as_str() {
+        "nfs" | "nfs4" => nfs_options(name, mount),
+        "ceph" if !mount.has("recover_session=clean") => {
+            stays_evicted("mount it with recover_session=clean; see docs/cephfs.md")
+        }
+        "fuse.ceph-fuse" => stays_evicted("use the kernel client; see docs/cephfs.md"),
+        _ => Vec::new(),
     }
+}
+
+fn nfs_options(name: &str, mount: &Mount) -> Vec<DoctorFinding> {
     let harmful = [
         (&["soft", "softerr"][..], "an outage becomes I/O errors in guests", "hard"),
         (
@@ -134,6 +147,17 @@ mod tests {
         for option in ["soft", "softerr", "nocto", "nolock", "local_lock=all"] {
             assert_eq!(levels(&format!("vers=4.2,lookupcache=pos,{option}")), [Level::Failure]);
         }
+    }
+
+    #[test]
+    fn cephfs_mount_that_cannot_recover_from_an_eviction_warns() {
+        let levels = |rest: &str| {
+            let mounts = mounts::parse(&format!("1 1 0:9 / /mnt rw - {rest}"));
+            mount_options("shared", &mounts[0]).iter().map(|it| it.level).collect::<Vec<_>>()
+        };
+        assert_eq!(levels("ceph 192.0.2.1:/ rw,name=h1,recover_session=clean"), []);
+        assert_eq!(levels("ceph 192.0.2.1:/ rw,name=h1"), [Level::Warning]);
+        assert_eq!(levels("fuse.ceph-fuse ceph-fuse rw,allow_other"), [Level::Warning]);
     }
 
     #[test]

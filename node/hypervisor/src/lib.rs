@@ -213,8 +213,8 @@ pub trait RunningVm: Migratable {
     async fn unstall(&self) -> Result<bool, MonitorError>;
 
     /// Whether one of the VM's disks has failed permanently and must be reopened. This happens when
-    /// an NFSv4 server expires this host's client lease: all I/O on the files that the host had
-    /// locked then fails.
+    /// an NFSv4 server expires this host's client lease, or Ceph evicts its client: all I/O on the
+    /// files that the host had open then fails.
     async fn has_lost_disk(&self, _plan: &LaunchPlan) -> bool {
         false
     }

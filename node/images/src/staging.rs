@@ -104,9 +104,10 @@ pub fn sweep_lost(datastore: &Datastore, now: SystemTime) -> io::Result<usize> {
         let entry = entry?;
         let Some(host) = entry.file_name().to_str().and_then(owner) else { continue };
         // A host that runs no keeper has no lease file even while it is alive, so also require that
-        // the staging directory itself is old.
-        if modified_at(&datastore.lease(host))?.is_none_or(is_old)
-            && modified_at(&entry.path())?.is_some_and(is_old)
+        // the staging directory itself is old. That comes first, because on CephFS a host that dies
+        // after reading a lease blocks its renewal.
+        if modified_at(&entry.path())?.is_some_and(is_old)
+            && modified_at(&datastore.lease(host))?.is_none_or(is_old)
         {
             fs::remove_dir_all(entry.path())?;
             swept += 1;

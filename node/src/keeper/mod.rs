@@ -23,6 +23,7 @@ pub mod decide;
 mod disks;
 pub mod fences;
 mod options;
+mod probe_lock;
 mod process;
 mod service;
 mod survey;

@@ -270,6 +270,19 @@ async fn empty_mount_point_fails_renewal_and_shutdown_kills_frozen_runs() {
 }
 
 #[actix_rt::test]
+async fn lock_file_follows_the_lease() {
+    let host = Host::new();
+    let _guest = host.guest(1, "exactly-one");
+    let keeper = host.keeper();
+    let path = host.machine.datastore.lease(HOST).with_extension("lock");
+    let counter = || lease::read(&path).unwrap().map(|copy| copy.counter);
+    until(|| counter().is_some()).await;
+    let first = counter();
+    until(|| counter() != first).await;
+    keeper.end().await;
+}
+
+#[actix_rt::test]
 async fn full_datastore_does_not_freeze_runs() {
     let mut host = Host::new();
     host.options.timers.gone_after = 600;

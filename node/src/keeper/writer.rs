@@ -9,6 +9,7 @@
 //! Initialising a datastore is left to the node.
 
 use super::decide::Renewal;
+use super::probe_lock::ProbeLock;
 use super::{KeeperError, KeeperEvent, Options, fences};
 use berth_model::HostId;
 use berth_model::availability::witness::Fence;
@@ -16,7 +17,6 @@ use berth_node_base::error_chain::with_causes;
 use berth_node_base::files::is_full;
 use berth_node_datastore::FirstMount;
 use berth_node_datastore::lease::{self, APPLIED_FENCES_MAX, LeaseRecord};
-use berth_node_datastore::locks::OwnLock;
 use berth_node_datastore::{Datastore, DatastoreOptions};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -33,7 +33,7 @@ struct LeaseWriter {
     /// holds a different datastore.
     datastore: Option<Datastore>,
     first_mount: FirstMount,
-    lock: OwnLock,
+    lock: ProbeLock,
     copies: PathBuf,
     /// The fences last copied to `copies`, the local directory that the node checks before a
     /// launch. `None` if its contents are unknown.
@@ -58,7 +58,7 @@ pub(super) fn start(
         counter: berth_node_base::randomness::number(),
         datastore: None,
         first_mount: FirstMount::default(),
-        lock: OwnLock::default(),
+        lock: ProbeLock::start(keeper.host_id)?,
         copies: fences::copies(&keeper.run_directory).join(&options.name),
         copied: None,
         is_full: false,
@@ -107,17 +107,12 @@ impl LeaseWriter {
         {
             tracing::debug!(datastore = datastore.name, %error, "cannot delete old fences");
         }
-        // Failing to take this host's probe lock on the datastore is not fatal: other hosts detect
-        // that the lock is missing, and the lease is valid without it.
-        if let Err(error) = self.lock.hold(&datastore, self.host) {
-            tracing::debug!(datastore = datastore.name, %error,
-                "cannot take the lock that other hosts probe");
-        }
-        self.write(&datastore.lease(self.host), renewal).map_err(|error| error.to_string())?;
+        let lease = self.write(&datastore.lease(self.host), renewal);
+        self.lock.update(&datastore, lease.map_err(|error| error.to_string())?);
         let fences = read_fences(&directory).map_err(|error| error.to_string())?;
         if self.find()?.id != datastore.id {
             if self.first_mount.is_covered(&self.options) {
-                (self.datastore, self.lock) = (None, OwnLock::default());
+                self.datastore = None;
                 return Err("the datastore was mounted late; the next renewal uses it".to_owned());
             }
             return Err(
@@ -134,17 +129,18 @@ impl LeaseWriter {
         Datastore::find(&self.options).map_err(|error| with_causes(&error))
     }
 
-    fn write(&mut self, path: &Path, renewal: Renewal) -> io::Result<()> {
+    /// Returns the new lease, or `None` if it was withdrawn.
+    fn write(&mut self, path: &Path, renewal: Renewal) -> io::Result<Option<LeaseRecord>> {
         let Renewal { lease_ms, standing, mut obeyed, .. } = renewal;
-        let Some(lease_ms) = lease_ms else { return lease::withdraw(path) };
+        let Some(lease_ms) = lease_ms else { return lease::withdraw(path).map(|()| None) };
         // List fences as applied in the lease only once they are copied to the local run directory.
         // The node checks those copies before each launch, and without them could still launch a
         // fenced run.
         obeyed.truncate(if self.copied.is_some() { APPLIED_FENCES_MAX } else { 0 });
         self.counter = self.counter.wrapping_add(1);
         let (host, boot, counter) = (self.host, self.boot.clone(), self.counter);
-        let written =
-            lease::write(path, &LeaseRecord { host, boot, counter, lease_ms, standing, obeyed });
+        let lease = LeaseRecord { host, boot, counter, lease_ms, standing, obeyed };
+        let written = lease::write(path, &lease);
         let was_full = std::mem::replace(&mut self.is_full, written.as_ref().is_err_and(is_full));
         if self.is_full && !was_full {
             let datastore = &self.options.name;
@@ -153,7 +149,11 @@ impl LeaseWriter {
                 "datastore is full; the lease is withdrawn until there is space"
             );
         }
-        if self.is_full { lease::withdraw(path) } else { written }
+        if self.is_full {
+            lease::withdraw(path).map(|()| None)
+        } else {
+            written.map(|()| Some(lease))
+        }
     }
 
     /// Copies the fences to the local directory that the node checks before each launch. This

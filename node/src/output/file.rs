@@ -1,6 +1,8 @@
 //! Reads a log file off the actor thread and finds record boundaries in it.
 
 use berth_wire::record::{HEADER, PAYLOAD_MAX, Record, RecordReader};
+use rustix::fs::{SeekFrom, seek};
+use rustix::io::Errno;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
@@ -9,8 +11,10 @@ use std::sync::Arc;
 
 /// Maximum number of bytes per read.
 const CHUNK: usize = 256 << 10;
+/// In a valid log, any range of this many bytes contains the first byte of a record, which is not zero.
+const RECORD_MAX: u64 = (HEADER + PAYLOAD_MAX) as u64;
 /// In a valid log, any range of this many bytes contains at least one complete record.
-const SEARCH_SPAN: u64 = 2 * (HEADER + PAYLOAD_MAX) as u64;
+const SEARCH_SPAN: u64 = 2 * RECORD_MAX;
 
 /// An open log file.
 #[derive(Clone, Debug)]
@@ -88,6 +92,32 @@ impl LogFile {
         }
         Ok(last)
     }
+}
+
+/// Returns the offset at which the zeros of a trimmed log end. It is lower if the log has no records
+/// or is being trimmed.
+///
+/// Some file systems, such as CephFS, report holes as data. A binary search then finds their end.
+pub(crate) fn first_data(file: &File) -> io::Result<u64> {
+    let length = file.metadata()?.len();
+    let data_near = |offset: u64| {
+        let bytes = read_at(file, offset, RECORD_MAX as usize)?;
+        io::Result::Ok(bytes.iter().position(|byte| *byte != 0).map(|at| offset + at as u64))
+    };
+    let mut zeros = match seek(file, SeekFrom::Data(0)) {
+        Err(Errno::NXIO) => return Ok(length),
+        offset => offset.unwrap_or(0),
+    };
+    if let Some(offset) = data_near(zeros)? {
+        return Ok(offset);
+    }
+    let mut data = length.saturating_sub(RECORD_MAX);
+    while data > zeros + RECORD_MAX {
+        let middle = zeros.midpoint(data);
+        if data_near(middle)?.is_some() { data = middle } else { zeros = middle }
+    }
+    let next = length.min(zeros + RECORD_MAX);
+    Ok(data_near(next)?.unwrap_or(next))
 }
 
 /// Returns the first record boundary at or after `offset`.

@@ -26,10 +26,12 @@ mod tests;
 mod trim;
 mod watch;
 
+pub(crate) use file::first_data;
 pub use logs::{Logs, LogsRequest};
 pub use reader::Reader;
 pub use readers::{ReadPosition, Readers};
 pub use trim::{LogExtent, forget_runs, trim};
+pub(crate) use trim::{stored_bytes, trim_after};
 
 use berth_model::Epoch;
 use berth_model::stream::OutputStream;

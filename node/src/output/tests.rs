@@ -5,6 +5,7 @@ use berth_model::Timestamp;
 use berth_model::stream::OutputFrom;
 use berth_wire::record::{RecordEncoder, Stream};
 use std::io::Write as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -328,6 +329,50 @@ async fn trimmed_output_is_skipped_by_docker_logs_and_unattached_readers() {
     assert!(kept.starts_with("line 9") && kept.ends_with(&line(1000)), "{}", &kept[..10]);
     assert_eq!(next(&mut slow).await, Some(kept.split_inclusive('\n').next().unwrap().to_owned()));
     assert_eq!(logs(directory.path(), |request| request.tail = Some(1)).await, line(1000));
+}
+
+#[tokio::test]
+async fn trimmed_log_is_read_and_measured_if_the_file_system_reports_holes_as_data() {
+    let directory = tempfile::tempdir().unwrap();
+    let log = log_path(directory.path(), Epoch(1));
+    // The longest run of zeros that a log can have.
+    let zeros = "\0".repeat(berth_wire::record::PAYLOAD_MAX);
+    for records in [2, 3, 40] {
+        for kept in [1, 2, 39].into_iter().filter(|kept| *kept < records) {
+            let (mut writer, mut content) = (Writer::new(directory.path(), 1), Vec::new());
+            let mut begins = 0;
+            for number in 0..records {
+                if number == records - kept {
+                    content.fill(0);
+                    begins = content.len() as u64;
+                }
+                content.extend(writer.record(Stream::Stdout, number, &zeros));
+            }
+            std::fs::write(&log, &content).unwrap();
+            let length = content.len() as u64;
+            assert_eq!(stored_bytes(&log).unwrap(), (length - begins).next_multiple_of(4096));
+            let output = logs(directory.path(), |_| {}).await;
+            assert_eq!(output.len(), zeros.len() * kept as usize, "{kept} of {records}");
+            let extent = trim(&log, u64::MAX, 0, &Readers::default()).unwrap();
+            assert_eq!(extent, LogExtent { begins, length });
+        }
+    }
+}
+
+#[test]
+fn zeros_that_a_guest_wrote_are_freed_before_they_count_as_trimmed() {
+    let directory = tempfile::tempdir().unwrap();
+    let (log, mut freed) = (log_path(directory.path(), Epoch(1)), 0);
+    let writer = Writer::new(directory.path(), 1);
+    let allocated = || std::fs::metadata(&log).unwrap().blocks() * 512;
+    for _ in 0..3 {
+        writer.append(&vec![0; 5 << 20]);
+        freed = trim_after(&log, freed, 8 << 20, 0, &Readers::default()).unwrap().begins;
+        assert!(allocated() < 1 << 20, "{} bytes are allocated", allocated());
+    }
+    writer.append(&vec![0; 5 << 20]);
+    forget_runs(directory.path(), Epoch(2), 8 << 20).unwrap();
+    assert!(allocated() < 1 << 20, "{} bytes are allocated", allocated());
 }
 
 #[tokio::test]

@@ -10,7 +10,8 @@
 
 use super::{Readers, file, log_path};
 use berth_model::Epoch;
-use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
+use rustix::fs::{FallocateFlags, fallocate};
+use rustix::io::Errno;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
@@ -20,6 +21,9 @@ use std::path::Path;
 /// container in a restart loop would accumulate files.
 const RUNS_MAX: usize = 256;
 const BLOCK: u64 = 512;
+const PAGE: u64 = 4096;
+/// A file system frees only whole units, such as CephFS's objects, so a hole starts at a multiple of this.
+const ALLOCATION_UNIT_MAX: u64 = 4 << 20;
 
 /// The range of a log that still holds data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -32,22 +36,41 @@ pub struct LogExtent {
 /// Discards a run's oldest output beyond `max_bytes`, except output that `readers` still need. See
 /// [`Readers::oldest_needed_offset`].
 pub fn trim(log: &Path, max_bytes: u64, max_lag: u64, readers: &Readers) -> io::Result<LogExtent> {
+    trim_after(log, 0, max_bytes, max_lag, readers)
+}
+
+/// Like [`trim`], for a log whose space up to the offset `freed` is known to be free.
+pub(crate) fn trim_after(
+    log: &Path,
+    freed: u64,
+    max_bytes: u64,
+    max_lag: u64,
+    readers: &Readers,
+) -> io::Result<LogExtent> {
     let file = File::options().read(true).write(true).open(log)?;
-    let length = file.metadata()?.len();
-    let begins = first_record_boundary(&file)?;
+    let (zeros, begins) = (file::first_data(&file)?, first_record_boundary(&file)?);
+    let metadata = file.metadata()?;
+    let length = metadata.len().max(begins);
     let needed = readers.oldest_needed_offset(length, max_lag);
-    if length.saturating_sub(begins) <= max_bytes || needed <= begins {
+    let end = if length - begins > max_bytes && needed > begins {
+        file::next_record_boundary(&file, length - max_bytes)?.min(needed)
+    } else if zeros > freed {
+        // A guest can write zeros. They look like trimmed output, but take space.
+        zeros
+    } else {
         return Ok(LogExtent { begins, length });
-    }
-    let boundary = file::next_record_boundary(&file, length - max_bytes)?.min(needed);
+    };
+    let start = freed.min(zeros) / ALLOCATION_UNIT_MAX * ALLOCATION_UNIT_MAX;
     let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-    match fallocate(&file, hole, 0, boundary) {
-        Ok(()) => Ok(LogExtent { begins: boundary, length }),
+    let begins = match fallocate(&file, hole, start, end.saturating_sub(start)) {
+        Ok(()) => begins.max(end),
         Err(error) => {
             tracing::warn!(log = %log.display(), %error, "output cannot be trimmed on this datastore");
-            Ok(LogExtent { begins, length })
+            let unallocated = length.saturating_sub(metadata.blocks() * BLOCK);
+            if error == Errno::OPNOTSUPP { begins.min(unallocated) } else { begins }
         }
-    }
+    };
+    Ok(LogExtent { begins, length: length.max(begins) })
 }
 
 /// Returns the offset of the first record that has not been trimmed.
@@ -57,10 +80,15 @@ pub(super) fn first_record_boundary(file: &File) -> io::Result<u64> {
     if file.read_at(&mut first, 0)? == 0 || first != [0] {
         return Ok(0);
     }
-    // Search from at least offset 1. If the trimmed range ends inside the file's first block,
-    // `SEEK_DATA` reports that whole block as data and returns 0.
-    let data = seek(file, SeekFrom::Data(0)).unwrap_or(0).max(1);
-    file::next_record_boundary(file, data)
+    file::next_record_boundary(file, file::first_data(file)?.max(1))
+}
+
+/// Returns the space that a log takes. CephFS counts holes as allocated.
+pub(crate) fn stored_bytes(log: &Path) -> io::Result<u64> {
+    let file = File::open(log)?;
+    let (begins, metadata) = (file::first_data(&file)?, file.metadata()?);
+    let kept = metadata.len().saturating_sub(begins).next_multiple_of(PAGE);
+    Ok(kept.min(metadata.blocks() * BLOCK))
 }
 
 /// Deletes the files of runs before `run`, oldest first, until their remaining logs total at most
@@ -72,7 +100,9 @@ pub fn forget_runs(directory: &Path, run: Epoch, max_bytes: u64) -> io::Result<(
             continue;
         }
         let log = log_path(directory, epoch);
-        total_bytes += std::fs::metadata(&log)?.blocks() * BLOCK;
+        // Free the zeros that `stored_bytes` does not count.
+        let extent = trim(&log, u64::MAX, 0, &Readers::default())?;
+        total_bytes += stored_bytes(&log)?.max(extent.length - extent.begins);
         if total_bytes > max_bytes || age > RUNS_MAX {
             std::fs::remove_file(&log)?;
             let sidecar_files = [

@@ -158,8 +158,14 @@ pub(crate) fn check_mounted(datastore: &Datastore) -> io::Result<()> {
 }
 
 fn used_by(directory: &Path) -> io::Result<Bytes> {
-    let size =
-        |name| Ok(found(fs::metadata(directory.join(name)))?.map_or(0, |it| it.blocks() * 512));
+    let size = |name| {
+        let path = directory.join(name);
+        let bytes = match path.file_name().is_some_and(crate::output::is_log) {
+            true => crate::output::stored_bytes(&path),
+            false => fs::metadata(&path).map(|it| it.blocks() * 512),
+        };
+        Ok(found(bytes)?.unwrap_or(0))
+    };
     names_in(directory)?.into_iter().map(size).sum::<io::Result<u64>>().map(Bytes)
 }
 

@@ -16,7 +16,7 @@ use berth_node_base::clock::Millis;
 const UNLOCKED_MAX: u32 = 3;
 /// Largest lease counter increase that one keeper process can plausibly cause between samples. A
 /// larger jump means that a new keeper process wrote the lease.
-const RENEWALS_MAX: u64 = 1000;
+pub(super) const RENEWALS_MAX: u64 = 1000;
 
 /// One observation of another host: a read of its lease, followed by a test of its lock.
 #[derive(Clone, Copy, Debug)]

@@ -2,7 +2,7 @@
 //! lost host are retained.
 //!
 //! ```text
-//! <datastore>/leases/<host>.lock       locked by the host's keeper before each renewal,
+//! <datastore>/leases/<host>.lock       a copy of the lease, which the host's keeper locks
 //!                                      in the way QEMU locks a disk
 //! <datastore>/leases/lock-retention    the longest retention any host has measured, in seconds
 //! ```
@@ -13,19 +13,20 @@
 //! Guarantees:
 //! - Each datastore has its own thread, and only that thread blocks on it.
 //! - Measurements survive a node restart.
+//! - No lease is read while its copy is current. On CephFS, a dead reader would block the next renewal.
 //!
 //! The results are never used as proof for a fence.
 
 mod lock_check;
 
 use super::{Datastore, DatastoreOptions};
-use crate::lease;
+use crate::lease::{self, LeaseRecord};
 use berth_metrics::fencing::FencingMetrics;
 use berth_model::HostId;
 use berth_model::availability::Locks;
 use berth_node_base::clock::since_boot_ms;
 use berth_node_base::files::read_bounded;
-use lock_check::{LockCheck, LockSample, LockVerdict};
+use lock_check::{LockCheck, LockSample, LockVerdict, RENEWALS_MAX};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
@@ -42,6 +43,9 @@ const HOSTS_MAX: usize = 8;
 /// Interval between listings of the hosts that have a lock file, in milliseconds.
 const LISTING_MS: u64 = 10_000;
 const RETENTION: &str = "lock-retention";
+/// QEMU locks byte 100 + n while it uses permission n, and 200 + n while it denies that permission to others.
+pub const WRITES: u16 = 101;
+const DENIES_WRITES: u16 = 201;
 
 /// The findings about each datastore's file locks, by datastore name.
 pub type LockProbeResults = BTreeMap<String, Locks>;
@@ -57,6 +61,8 @@ struct Prober {
     /// time at which the list was read from the datastore.
     others: (Vec<HostId>, u64),
     checks: BTreeMap<HostId, LockCheck>,
+    /// The counter in the copy of each host's lease, and when it was first read.
+    copies: BTreeMap<HostId, (u64, u64)>,
     results: Locks,
     metrics: FencingMetrics,
 }
@@ -95,11 +101,18 @@ pub fn lock_byte(file: &File, byte: u16) -> io::Result<()> {
 /// Keeps QEMU from opening a disk for writing until `disk` is closed. Returns false if a process already
 /// has it open for writing.
 pub fn exclude_writers(disk: &File) -> io::Result<bool> {
-    // QEMU locks byte 100 + n while it uses permission n, and 200 + n while it denies that permission to others.
-    const WRITES: u16 = 101;
-    const DENIES_WRITES: u16 = 201;
     lock_byte(disk, DENIES_WRITES)?;
     Ok(fcntl_lock(disk, libc::F_OFD_GETLK, libc::F_WRLCK, WRITES)? == libc::F_UNLCK)
+}
+
+/// Writes the copy of a host's lease that other hosts probe, or withdraws it.
+pub fn copy_lease(
+    datastore: &Datastore,
+    host: HostId,
+    lease: Option<&LeaseRecord>,
+) -> io::Result<()> {
+    let path = lock_path(datastore, host);
+    lease.map_or_else(|| lease::withdraw(&path), |lease| lease::write(&path, lease))
 }
 
 impl OwnLock {
@@ -134,6 +147,7 @@ impl Prober {
             host,
             others: (Vec::new(), 0),
             checks,
+            copies: BTreeMap::new(),
             results: Locks::default(),
             metrics,
         }
@@ -152,12 +166,13 @@ impl Prober {
     fn test(&mut self, datastore: &Datastore, clock: impl Fn() -> u64) -> io::Result<()> {
         if self.others.0.is_empty() || clock() >= self.others.1 + LISTING_MS {
             self.others = (following(datastore, self.host)?, clock());
+            self.copies.retain(|host, _| self.others.0.contains(host));
             self.results.retention_seconds = retention(datastore);
         }
         let mut before = std::mem::take(&mut self.checks);
         for other in self.others.0.clone() {
             let started = clock();
-            let Some(lease) = lease::read(&datastore.lease(other))? else { continue };
+            let Some(lease) = self.read_lease(datastore, other, started)? else { continue };
             let is_locked = is_locked(&lock_path(datastore, other))?;
             self.metrics.locks_tested.inc();
             let (counter, lease_ms) = (lease.counter, lease.lease_ms);
@@ -173,6 +188,28 @@ impl Prober {
             }
         }
         Ok(())
+    }
+
+    /// Reads the copy of a host's lease. An earlier release of the keeper does not copy its lease, so
+    /// the lease itself is read if there is no copy, or if a later keeper process has outlived it.
+    fn read_lease(
+        &mut self,
+        datastore: &Datastore,
+        host: HostId,
+        now: u64,
+    ) -> io::Result<Option<LeaseRecord>> {
+        let original = || lease::read(&datastore.lease(host));
+        let Some(copy) = lease::read(&lock_path(datastore, host))? else { return original() };
+        let seen = self.copies.entry(host).or_insert((copy.counter, now));
+        if seen.0 != copy.counter {
+            *seen = (copy.counter, now);
+        }
+        if now.saturating_sub(seen.1) < copy.lease_ms {
+            return Ok(Some(copy));
+        }
+        let is_same_keeper =
+            |it: &LeaseRecord| it.counter.wrapping_sub(copy.counter) <= RENEWALS_MAX;
+        Ok(original()?.map(|it| if is_same_keeper(&it) { copy.clone() } else { it }))
     }
 
     fn apply_verdict(
@@ -266,29 +303,58 @@ mod tests {
     use super::*;
     use berth_model::availability::witness::HostConnectivity;
 
-    #[test]
-    fn lock_probe_detects_working_locks_broken_locks_and_retention_time() {
-        let directory = tempfile::tempdir().unwrap();
-        let (name, path) = ("shared".to_owned(), directory.path().to_owned());
+    const OTHER: HostId = HostId::from_bytes([1; 16]);
+
+    fn set_up(path: &Path) -> (Datastore, Prober) {
+        let (name, path) = ("shared".to_owned(), path.to_owned());
         let options = DatastoreOptions { name, path, ..DatastoreOptions::default() };
-        let datastore = Datastore::register(&options).unwrap();
-        let [host, own] = [1, 2].map(|n| HostId::from_bytes([n; 16]));
         let metrics = FencingMetrics::register(&berth_metrics::Registry::new()).unwrap();
-        let (mut prober, mut second, mut counter) = (Prober::new(&options, own, &metrics), 0, 0);
+        let prober = Prober::new(&options, HostId::from_bytes([2; 16]), &metrics);
+        (Datastore::register(&options).unwrap(), prober)
+    }
+
+    fn lease_of(host: HostId, counter: u64) -> LeaseRecord {
+        let (boot, standing, obeyed) = (String::new(), HostConnectivity::Connected, Vec::new());
+        LeaseRecord { host, boot, counter, lease_ms: 10_000, standing, obeyed }
+    }
+
+    #[test]
+    fn lock_probe_judges_locks_by_the_copy_of_the_lease() {
+        check_probe(|datastore, lease| {
+            // This lease is never renewed, and is ahead of its copy.
+            lease::write(
+                &datastore.lease(lease.host),
+                &LeaseRecord { counter: 99, ..lease.clone() },
+            )
+            .unwrap();
+            copy_lease(datastore, lease.host, Some(lease)).unwrap();
+        });
+    }
+
+    #[test]
+    fn lease_is_read_only_after_its_copy_has_not_changed_for_a_lease_period() {
+        let directory = tempfile::tempdir().unwrap();
+        let (datastore, mut prober) = set_up(directory.path());
+        copy_lease(&datastore, OTHER, Some(&lease_of(OTHER, 1))).unwrap();
+        lease::write(&datastore.lease(OTHER), &lease_of(OTHER, 5_000)).unwrap();
+        let counter = |now| prober.read_lease(&datastore, OTHER, now).unwrap().unwrap().counter;
+        assert_eq!([0, 9_999, 10_000].map(counter), [1, 1, 5_000]);
+    }
+
+    #[test]
+    fn lock_probe_judges_locks_of_a_keeper_that_does_not_copy_its_lease() {
+        check_probe(|datastore, lease| lease::write(&datastore.lease(lease.host), lease).unwrap());
+    }
+
+    /// Checks that the probe detects working locks, broken locks and the retention time.
+    fn check_probe(renew: impl Fn(&Datastore, &LeaseRecord)) {
+        let directory = tempfile::tempdir().unwrap();
+        let (datastore, mut prober) = set_up(directory.path());
+        let (host, mut second, mut counter) = (OTHER, 0, 0);
         let mut check = |seconds, renews| {
             for _ in 0..seconds {
                 (second, counter) = (second + 1, counter + u64::from(renews));
-                let (boot, standing, applied_fences) =
-                    (String::new(), HostConnectivity::Connected, Vec::new());
-                let lease = lease::LeaseRecord {
-                    host,
-                    boot,
-                    counter,
-                    lease_ms: 10_000,
-                    standing,
-                    obeyed: applied_fences,
-                };
-                lease::write(&datastore.lease(host), &lease).unwrap();
+                renew(&datastore, &lease_of(host, counter));
                 prober.round(|| second * 1000);
             }
             (prober.results.hold, prober.results.retention_seconds)

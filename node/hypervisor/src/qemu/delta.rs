@@ -171,7 +171,7 @@ async fn format(
 ) -> Result<(), LaunchError> {
     let (target, scratch) = (path.with_extension("raw"), tools.scratch.join(SCRATCH));
     let create = move || {
-        let is_remote = target.parent().is_some_and(super::nfs::is_on_nfs);
+        let is_remote = target.parent().is_some_and(super::network_fs::is_remote);
         let raw = TemporaryFile::beside(if is_remote { &scratch } else { &target });
         let file = std::fs::File::create(&raw.path).and_then(|file| file.set_len(size.0));
         file.map_err(LaunchError::io("make", &raw.path))?;

@@ -38,7 +38,7 @@ use std::path::{Path, PathBuf};
 /// uids this high.
 const FIRST_USER: u32 = 0x7000_0000;
 const USERS: u32 = 0x0800_0000;
-/// The gid shared by all hypervisors. See [`super::nfs`].
+/// The gid shared by all hypervisors. See [`super::network_fs`].
 pub const GROUP: u32 = FIRST_USER;
 const RESOLVER: &str = "etc/resolv.conf";
 /// Namespaces that every hypervisor unshares: mount, IPC and UTS.

@@ -9,7 +9,7 @@
 //! | `jail` | the sandbox around the process |
 //! | `nic_socket` | the NIC socket or tap to the host's switch |
 //! | `vhost` | whether taps use vhost-net |
-//! | `nfs` | write access to disks on NFS for a jailed process |
+//! | `network_fs` | disks on a network file system |
 //! | `delta` | creates delta disks from blanks |
 //! | `volumes` | creates, grows and reverts volume disks |
 //! | `direct_io` | direct I/O, which bypasses the host page cache |
@@ -50,7 +50,7 @@ mod migration;
 mod mirror_job;
 mod mirroring;
 mod nbd;
-mod nfs;
+mod network_fs;
 pub mod nic_socket;
 mod open_disk;
 mod options;
@@ -70,7 +70,7 @@ mod volumes;
 pub use disk_writer::DiskWriter;
 pub use host_cpu::kvm_protections;
 pub use jail::check as check_jail;
-pub use nfs::check_writes;
+pub use network_fs::check_writes;
 pub use options::{AcceleratorChoice, QemuOptions};
 pub use process::found as find_process;
 pub use sockets::connect_to_agent;

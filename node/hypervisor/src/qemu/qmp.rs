@@ -27,6 +27,15 @@ use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::{mpsc, oneshot, watch};
 
+/// The errors of an open file that a network file system has given up: `EIO` and `ESTALE` after NFS
+/// locks expire, `ESHUTDOWN` and `EBADF` after Ceph evicts a client, and `ENOTCONN` without a FUSE server.
+const LOST_FILE_ERRORS: [&str; 5] = [
+    "Input/output error",
+    "Stale file handle",
+    "Cannot send after transport endpoint shutdown",
+    "Bad file descriptor",
+    "Transport endpoint is not connected",
+];
 /// Maximum length of a QMP line. No command that this client sends has a longer response.
 const LINE_MAX: u64 = 1 << 20;
 /// Maximum number of characters of QEMU's output quoted in an error.
@@ -245,7 +254,7 @@ impl Monitor {
         *self.halted_at.borrow()
     }
 
-    /// Returns the block nodes that have reported `EIO` or `ESTALE` on this connection.
+    /// Returns the block nodes that have reported one of `LOST_FILE_ERRORS` on this connection.
     pub fn failed_disks(&self) -> BTreeSet<String> {
         self.failed_disks.borrow().clone()
     }
@@ -337,7 +346,7 @@ impl QmpInbox {
             self.shutdown.send_replace(Some(Shutdown { by_guest: by_guest == Some(true) }));
         } else if name == "BLOCK_IO_ERROR" {
             let reason = event["data"]["reason"].as_str();
-            if matches!(reason, Some("Input/output error" | "Stale file handle")) {
+            if reason.is_some_and(|it| LOST_FILE_ERRORS.contains(&it)) {
                 let node = event["data"]["node-name"].as_str().unwrap_or_default();
                 self.failed_disks.send_modify(|all| all.extend([node.to_owned()]));
             }
@@ -576,7 +585,10 @@ mod parsers {
             );
             inbox.failed_disks.borrow().contains("v1")
         };
-        let reasons = ["No space left on device", "Input/output error", "Stale file handle"];
-        assert_eq!(reasons.map(failed), [false, true, true]);
+        let text = |code| std::io::Error::from_raw_os_error(code).to_string();
+        let failed = |code| failed(text(code).split(" (os error").next().unwrap());
+        assert_eq!([libc::ENOSPC, libc::EDQUOT].map(failed), [false; 2]);
+        let lost = [libc::EIO, libc::ESTALE, libc::ESHUTDOWN, libc::EBADF, libc::ENOTCONN];
+        assert_eq!(lost.map(failed), [true; 5]);
     }
 }

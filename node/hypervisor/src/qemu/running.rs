@@ -5,7 +5,7 @@ use super::confinement::ConfinementGuard;
 use super::open_disk::{self, QemuDisk};
 use super::process::{self, QemuProcess};
 use super::qmp::Monitor;
-use super::{MONITOR_CONNECT_TIMEOUT, nfs, nic_socket, program, sockets, volumes};
+use super::{MONITOR_CONNECT_TIMEOUT, network_fs, nic_socket, program, sockets, volumes};
 use crate::{
     CONSOLE_FILE, GuestStream, LaunchPlan, MonitorError, OpenDisk, ProcessEnd, ProcessUsage,
     RunningVm, VolumeDisk, until_ended,
@@ -186,7 +186,7 @@ impl RunningVm for QemuVm {
         let Ok(guard) = self.disk_check.clone().try_lock_owned() else { return false };
         let any = tokio::task::spawn_blocking(move || {
             let _guard = guard;
-            paths.iter().any(|path| nfs::is_on_nfs(path))
+            paths.iter().any(|path| network_fs::is_remote(path))
         });
         any.await.unwrap_or(false)
     }

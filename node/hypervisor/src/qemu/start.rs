@@ -7,7 +7,7 @@ use super::confinement::{ConfinementGuard, NumaBinding, ProcessConfinement};
 use super::process::{self, QemuProcess, SpawnError};
 use super::qmp::Monitor;
 use super::running::QemuVm;
-use super::{delta, nfs, program, sockets, volumes};
+use super::{delta, network_fs, program, sockets, volumes};
 use berth_node_base::qcow2;
 use std::ffi::OsString;
 use std::os::fd::{AsRawFd as _, OwnedFd};
@@ -120,15 +120,18 @@ pub(super) async fn share_disks(plan: &LaunchPlan) -> Result<(), LaunchError> {
 pub(super) async fn share(disks: Vec<PathBuf>) -> Result<(), LaunchError> {
     let first = disks.first().cloned().unwrap_or_default();
     let share = move || {
-        disks.iter().try_for_each(|disk| nfs::share(disk).map_err(LaunchError::io("write", disk)))
+        disks
+            .iter()
+            .try_for_each(|disk| network_fs::share(disk).map_err(LaunchError::io("write", disk)))
     };
     delta::off_thread(&first, share).await
 }
 
 pub(super) async fn require_base(plan: &LaunchPlan) -> Result<(), LaunchError> {
     let base = plan.base.clone();
-    let check =
-        move || if nfs::exists(&base) { Ok(()) } else { Err(LaunchError::BaseMissing(base)) };
+    let check = move || {
+        if network_fs::exists(&base) { Ok(()) } else { Err(LaunchError::BaseMissing(base)) }
+    };
     delta::off_thread(&plan.base, check).await
 }
 

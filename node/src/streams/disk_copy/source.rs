@@ -1,6 +1,7 @@
 //! The files of a disk that is copied offline. Blocks on the datastore.
 
 use super::{BACKING_FILE, location};
+use crate::output;
 use crate::vm::migration::files;
 use crate::volumes::markers::{self, REVERTING_FILE};
 use crate::volumes::{OWNER_FILE, mirror_copy, refuse_later_epoch};
@@ -69,7 +70,10 @@ impl Source {
             names.into_iter().map(|name| (name.clone(), directory.join(name))).collect();
         files
             .extend(backing.filter(|_| disk.is_some()).map(|path| (BACKING_FILE.to_owned(), path)));
-        let sizes = files.iter().map(|(_, path)| Ok(fs::metadata(path)?.blocks().max(1) * 512));
+        let sizes = files.iter().map(|(name, path)| match output::is_log(name.as_ref()) {
+            true => Ok(output::stored_bytes(path)?.max(512)),
+            false => Ok(fs::metadata(path)?.blocks().max(1) * 512),
+        });
         let size = Bytes(sizes.sum::<io::Result<u64>>()?);
         Ok(Some(Source { files, size, _disk: disk }))
     }

@@ -415,8 +415,8 @@ impl VmActor {
         context.spawn(lost.into_actor(self).map(|is_lost, actor, context| {
             if is_lost {
                 let container = actor.settings.container;
-                tracing::error!(%container, "a disk on NFS returns I/O errors, as it does after \
-                    its locks expire; restarting the VM");
+                tracing::error!(%container, "a disk on a network file system returns errors, as it \
+                    does after lost locks or an eviction; restarting the VM");
                 actor.event(LifecycleEvent::Machine(HypervisorEvent::LostDisk), context);
             }
         }));

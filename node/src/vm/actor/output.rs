@@ -37,12 +37,13 @@ impl VmActor {
         let (max_bytes, max_lag, readers) =
             (self.log_bytes_max(), self.reader_lag_max(), self.readers.clone());
         let console = self.plan.run_directory.join(berth_node_hypervisor::CONSOLE_FILE);
+        let freed = self.log_credit.saturating_sub(self.hypervisor.log_limit().0);
         let work = off_thread(move || {
             let length = |path| std::fs::metadata(path).map_or(0, |metadata| metadata.len());
             if length(&console) > CONSOLE_MAX {
                 std::fs::File::options().write(true).open(&console)?.set_len(0)?;
             }
-            output::trim(&log, max_bytes, max_lag, &readers)
+            output::trim_after(&log, freed, max_bytes, max_lag, &readers)
         });
         context.spawn(work.into_actor(self).map(|log, actor, context| {
             if let Ok(extent) = log {

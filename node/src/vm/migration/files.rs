@@ -11,6 +11,7 @@
 use super::ChannelEnd;
 use super::MigrationError;
 use super::sending::IDLE_TIMEOUT;
+use crate::output;
 use crate::vm::records::{BASE_FILE, off_thread};
 use berth_model::Bytes;
 use berth_model::handover::Handover;
@@ -156,6 +157,8 @@ pub(crate) fn is_transferred(name: &str) -> bool {
 pub(crate) fn next_chunk(path: &Path, from: u64) -> io::Result<(u64, Vec<u8>, u64)> {
     let file = File::open(path)?;
     let length = file.metadata()?.len();
+    let is_log = path.file_name().is_some_and(output::is_log);
+    let from = if is_log && from == 0 { output::first_data(&file)? } else { from };
     let offset = match seek(&file, SeekFrom::Data(from)) {
         Err(rustix::io::Errno::NXIO) => length,
         offset => offset?.min(length),
@@ -169,6 +172,16 @@ pub(crate) fn next_chunk(path: &Path, from: u64) -> io::Result<(u64, Vec<u8>, u6
 mod tests {
     use super::*;
     use tokio::sync::mpsc;
+
+    #[test]
+    fn trimmed_part_of_a_log_is_skipped_if_the_file_system_reports_it_as_data() {
+        let directory = tempfile::tempdir().unwrap();
+        for (name, expected) in [("log.1", 1 << 20), ("delta.qcow2", 0)] {
+            let path = directory.path().join(name);
+            fs::write(&path, [vec![0; 1 << 20], vec![7; 10]].concat()).unwrap();
+            assert_eq!(next_chunk(&path, 0).unwrap().0, expected, "{name}");
+        }
+    }
 
     #[tokio::test]
     async fn trimmed_and_growing_log_keeps_offsets_on_target() {

@@ -1,12 +1,12 @@
-//! Write access to disks on NFS for a QEMU process that runs as its own user.
+//! Disks on a network file system.
 //!
-//! NFS 4.2 checks `fallocate` against the caller, not against the user that opened the file, and
-//! qcow2 calls it for ordinary writes. Writable disks on NFS therefore belong to [`GROUP`], which
-//! all jailed QEMU processes are members of. A process still reaches only the files that it was
-//! given open for writing, because its root directory has no path to a disk.
+//! NFS 4.2 checks `fallocate`, and ceph-fuse `ftruncate`, against the caller and not against the user
+//! that opened the file. qcow2 calls both for ordinary writes. Such disks therefore belong to
+//! [`GROUP`], which all jailed QEMU processes are members of. A process still reaches only the files
+//! that it was given open for writing, because its root directory has no path to a disk.
 
 use super::jail::GROUP;
-use rustix::fs::{FallocateFlags, fallocate, fstatfs, statfs};
+use rustix::fs::{FallocateFlags, fallocate, ftruncate, statfs};
 use rustix::io::Errno;
 use rustix::process::{Gid, Uid, geteuid};
 use rustix::thread::{set_thread_gid, set_thread_groups, set_thread_uid};
@@ -15,17 +15,20 @@ use std::io;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
 use std::path::Path;
 
-const NFS_SUPER_MAGIC: i64 = 0x6969;
+/// The `statfs` types of NFS, CephFS, FUSE, SMB 1 and 2, and Lustre.
+const REMOTE_TYPES: [i64; 6] =
+    [0x6969, 0x00c3_6400, 0x6573_5546, 0xff53_4d42, 0xfe53_4d42, 0x0bd0_0bd0];
 const GROUP_READ_WRITE: u32 = 0o060;
 
-/// Whether `path` is on NFS. Blocking.
-pub fn is_on_nfs(path: &Path) -> bool {
-    statfs(path).is_ok_and(|stats| stats.f_type == NFS_SUPER_MAGIC)
+/// Whether a server answers for `path`. It has its own permission checks and can revoke open files, and
+/// small writes are slow. Blocking.
+pub fn is_remote(path: &Path) -> bool {
+    statfs(path).is_ok_and(|stats| REMOTE_TYPES.contains(&stats.f_type))
 }
 
-/// Gives a jailed QEMU write access to the disk at `path`, if the disk is on NFS. Blocking.
+/// Gives a jailed QEMU write access to the disk at `path`, if the disk is remote. Blocking.
 pub fn share(path: &Path) -> io::Result<()> {
-    if !geteuid().is_root() || !is_on_nfs(path) || give_to_group(&File::open(path)?).is_ok() {
+    if !geteuid().is_root() || !is_remote(path) || give_to_group(&File::open(path)?).is_ok() {
         return Ok(());
     }
     // Changing the file's group failed, so the NFS server maps root to an unprivileged user
@@ -38,8 +41,8 @@ pub fn share(path: &Path) -> io::Result<()> {
 pub fn check_writes(directory: &Path) -> io::Result<()> {
     let path = directory.join(format!(".probe-{}", berth_node_base::randomness::word()));
     let file = File::create_new(&path)?;
-    let is_refused = geteuid().is_root() && fstatfs(&file)?.f_type == NFS_SUPER_MAGIC && {
-        // Ignore a failure to change the file's group. The `fallocate` test below shows whether a
+    let is_refused = geteuid().is_root() && {
+        // Ignore a failure to change the file's group. The test below shows whether a
         // jailed QEMU can write regardless.
         let _ = give_to_group(&file);
         matches!(allocate_as_jailed(&file), Err(Errno::ACCESS | Errno::PERM))
@@ -47,8 +50,8 @@ pub fn check_writes(directory: &Path) -> io::Result<()> {
     drop(file);
     fs::remove_file(&path)?;
     if is_refused {
-        let advice = "the NFS server does not let QEMU's user write; export with no_root_squash, \
-                      or mount with vers=4.1";
+        let advice = "the file server does not let QEMU's user write; for NFS, export with \
+                      no_root_squash or mount with vers=4.1; for FUSE, mount with allow_other";
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, advice));
     }
     Ok(())
@@ -65,14 +68,16 @@ fn give_to_group(file: &File) -> io::Result<()> {
     Ok(())
 }
 
-/// Calls `fallocate` as a jailed user, on a throwaway thread. Succeeds if the node cannot change
+/// Calls `ftruncate` and `fallocate` as a jailed user, on a throwaway thread. Succeeds if the node cannot change
 /// its user, because QEMU then runs as the node's user.
 fn allocate_as_jailed(file: &File) -> Result<(), Errno> {
     let allocate = || {
         let changed = set_thread_groups(&[])
             .and_then(|()| set_thread_gid(Gid::from_raw(GROUP)))
             .and_then(|()| set_thread_uid(Uid::from_raw(GROUP)));
-        changed.map_or(Ok(()), |()| fallocate(file, FallocateFlags::empty(), 0, 4096))
+        changed.map_or(Ok(()), |()| {
+            ftruncate(file, 4096).and_then(|()| fallocate(file, FallocateFlags::empty(), 0, 4096))
+        })
     };
     std::thread::scope(|scope| scope.spawn(allocate).join()).unwrap_or(Ok(()))
 }
