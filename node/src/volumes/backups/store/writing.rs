@@ -112,12 +112,11 @@ impl BackupStore {
             (JoinSet::new(), BTreeMap::new(), Vec::new());
         let total = Bytes(wanted.len() as u64 * PIECE);
         for (index, count) in wanted.into_iter().zip(1..) {
-            let length = PIECE.min(size.0 - index * PIECE) as usize;
-            let chunk = (length, export.read_extents(index).await.map_err(read_error)?);
+            let chunk = export.read_extents(index).await.map_err(read_error)?;
             if let Some(first) = sparse.get(&chunk) {
                 repeated.push((index, *first));
-            } else if chunk.1.bytes() > 0 {
-                if chunk.1.bytes() <= SPARSE_BYTES && sparse.len() < SPARSE_CHUNKS_MAX {
+            } else if chunk.bytes() > 0 {
+                if chunk.bytes() <= SPARSE_BYTES && sparse.len() < SPARSE_CHUNKS_MAX {
                     sparse.insert(chunk.clone(), index);
                 }
                 if in_flight.len() == CHUNKS_IN_FLIGHT {
@@ -191,12 +190,14 @@ impl BackupStore {
         self,
         folder: Path,
         index: u64,
-        (length, extents): (usize, Extents),
+        extents: Extents,
         reuse: Arc<Reuse>,
     ) -> Result<(u64, Digest), String> {
         let cipher = self.cipher.clone();
         let hash = move || {
-            let content = extents.filled(length);
+            // The zeros at the end are left out. They are most of an empty file system's chunks.
+            let ends = extents.0.iter().map(|(start, data)| start + data.len());
+            let content = extents.filled(ends.max().unwrap_or(0));
             Ok((Digest::of(&content, cipher.current()), content, cipher))
         };
         let (digest, content, cipher) = blocking(hash).await?;

@@ -170,6 +170,19 @@ async fn backup_round_trips_and_incremental_reads_only_changed_chunks() {
 }
 
 #[actix_rt::test]
+async fn zeros_at_the_end_of_a_chunk_are_not_stored_and_replace_older_data() {
+    let directory = tempfile::tempdir().unwrap();
+    let (store, mut disk) = (in_directory(&directory), Disk::new());
+    save(&store, "first", None, &mut disk, 0).await.unwrap();
+    disk.write(1, 0);
+    disk.chunks.get_mut(&1).unwrap()[4096] = 7;
+    save(&store, "second", Some("first"), &mut disk, 0).await.unwrap();
+    assert!(load(&store, "second").await.unwrap() == disk.content());
+    let digest = super::chunks::Digest::of(&disk.chunks[&1][..8192], None);
+    assert!(directory.path().join(format!("{ENDPOINT}/volume-1/chunks/{digest}")).exists());
+}
+
+#[actix_rt::test]
 async fn full_backup_skips_chunks_already_stored() {
     let server = MockS3::start().await;
     let store = in_bucket(&server);
