@@ -13,7 +13,7 @@ use berth_client::view::{DataJob, JobStateView, RestoreOptions, VolumeJobRequest
 use berth_client::{Client, WriteOptions};
 use berth_model::files::FILES_VOLUME;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Limits of the interval for polling a job. It is a tenth of the time so far, because a snapshot
 /// takes under a second but a backup may take hours.
@@ -308,13 +308,15 @@ pub async fn wait(
 ) -> Result<VolumeView> {
     let since = initial.job.as_ref().map(|job| job.since.clone()).unwrap_or_default();
     let mut view = initial;
-    let (mut tenths, start) = (0, Instant::now());
+    let (mut tenths, mut waited) = (0, Duration::ZERO);
     while let Some(percent) = progress(&view, &since)? {
         if percent / 10 > tenths {
             tenths = percent / 10;
             on_progress(tenths * 10)?;
         }
-        tokio::time::sleep((start.elapsed() / 10).clamp(INTERVAL_MIN, INTERVAL_MAX)).await;
+        let interval = (waited / 10).clamp(INTERVAL_MIN, INTERVAL_MAX);
+        tokio::time::sleep(interval).await;
+        waited += interval;
         view = fetch_volume(client, &view.id).await?;
     }
     Ok(view)
