@@ -249,9 +249,11 @@ impl Planner {
             if let Some(vm) = vm.filter(|vm| has_arrived(&before, fleet, vm)) {
                 self.requeue_triggers.note_victim(vm.spec.demand.priority);
             }
-            let admitted = |vm: &ContainerVm| vm.extension.admitted().is_some();
-            if vm.is_some()
-                && vm.is_some_and(admitted) != before.container(id).is_some_and(admitted)
+            // A refusal that was planned before such a change can still be recorded after it.
+            if self.parked_in.contains_key(&id)
+                && vm
+                    .zip(before.container(id))
+                    .is_some_and(|(vm, older)| has_new_request(older, vm))
             {
                 self.unpark(id);
             }
@@ -325,10 +327,11 @@ impl Planner {
     pub(super) fn push(&mut self, vm: &ContainerVm, waiting: QueuedVm) -> Option<QueuedVm> {
         let priority = vm.spec.demand.priority;
         // With turns between endpoints, the retries of other container VMs would decide which one gets the last room.
-        let has_lost_host =
-            self.index.as_ref().map(PlacementIndex::fleet).is_some_and(|fleet| {
-                fleet.is_recovering(vm.id) || fleet.shut_down_on(vm).is_some()
-            });
+        let has_lost_host = self.index.as_ref().map(PlacementIndex::fleet).is_some_and(|fleet| {
+            let is_lost =
+                |it: &ContainerVm| fleet.is_recovering(it.id) || fleet.shut_down_on(it).is_some();
+            is_lost(vm) || vm.spec.is_file_server() && fleet.clients_of(vm).any(is_lost)
+        });
         let lane = if has_lost_host { EndpointId::SYSTEM } else { vm.endpoint() };
         let level = priority.saturating_mul(2).saturating_add(has_lost_host.into());
         self.queue.push(level, lane, order_of(vm), waiting)
@@ -406,6 +409,13 @@ impl Planner {
             self.stale = true;
         }
     }
+}
+
+/// Whether a container VM changed in a way that can give its placement another result.
+fn has_new_request(older: &ContainerVm, newer: &ContainerVm) -> bool {
+    older.extension.admitted().is_some() != newer.extension.admitted().is_some()
+        || older.spec.demand != newer.spec.demand
+        || older.labels() != newer.labels()
 }
 
 /// Returns the explanation of why the file server `server` could not be placed, unless that

@@ -79,6 +79,8 @@ fn seeds_that_found_rare_bugs_pass() {
         1_574_302_333,
         1_574_302_887,
         1_717_513_190,
+        1_758_412_207,
+        1_758_412_483,
     ] {
         assert_eq!(run(Options { seed, steps: STEPS }, Trace::default()).report.reason, None);
     }

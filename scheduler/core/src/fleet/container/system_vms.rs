@@ -32,7 +32,7 @@ impl Fleet {
     }
 
     /// The other containers that mount a volume that `server` exports.
-    fn clients_of(&self, server: &ContainerVm) -> impl Iterator<Item = &ContainerVm> {
+    pub(crate) fn clients_of(&self, server: &ContainerVm) -> impl Iterator<Item = &ContainerVm> {
         let users =
             server.spec.exported_volumes().flat_map(|(volume, _)| self.volume_users(volume));
         let id = server.id;
