@@ -1,7 +1,7 @@
 //! Writes the container's output to the log port.
 //!
 //! ```text
-//!  stdout, stderr ──room()──► records ──► buffer ──► log port (a file on the datastore)
+//!  stdout, stderr ──room()──► records ──► buffer ──► log port (a file on the host)
 //! ```
 //!
 //! Guarantees: records are written whole and in order. Output is read only as far as the buffer and
@@ -38,9 +38,9 @@ impl Output {
         }
     }
 
-    /// Raises the log's size limit (its credit) to `upto` bytes. The limit never decreases.
-    pub fn raise_credit(&mut self, upto: u64) {
-        self.credit = self.credit.max(upto);
+    /// Sets the log's size limit (its credit) to `upto` bytes.
+    pub fn set_credit(&mut self, upto: u64) {
+        self.credit = upto;
     }
 
     /// Returns how many bytes of the process's output fit in the next log record, given the free
@@ -126,15 +126,17 @@ mod tests {
     }
 
     #[test]
-    fn raising_log_credit_resumes_output() {
+    fn output_follows_the_latest_log_credit() {
         let mut output = Output::new(10);
         let mut log = Vec::new();
         run(&mut output, &mut log);
         assert!(log.is_empty());
-        output.raise_credit(1000);
-        output.raise_credit(500);
+        output.set_credit(2000);
+        output.set_credit(1000);
         run(&mut output, &mut log);
         assert_eq!(log.len(), 1000);
+        output.set_credit(500);
+        assert_eq!(output.room(), 0);
     }
 
     #[test]

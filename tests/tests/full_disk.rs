@@ -73,15 +73,18 @@ fn full_disk_is_reported_and_stalled_vms_resume_without_loss() {
         if status.contains("a disk cannot be written") { Ok(()) } else { Err(status) }
     });
     let running = docker.ok(&["ps", "--format", "{{.Names}}"]);
-    assert_eq!(running.lines().count(), 2, "{running}");
+    assert!(running.lines().any(|name| name == "writer"), "{running}");
 
     claim("paused VMs resume when there is space, and no written data is lost");
     disk.grow_to_mib(ROOMY_MIB);
     assert_eq!(docker.ok(&["wait", "writer", "talker"]), "0\n0");
     assert_eq!(docker.ok(&["logs", "writer"]), "ready\nwritten");
-    let logs = docker.ok(&["logs", "talker"]);
     let want: Vec<String> = (1..=400_000).map(|n: u32| n.to_string()).collect();
-    assert!(logs == format!("ready\n{}", want.join("\n")), "{} bytes of output", logs.len());
+    wait::until(Duration::from_secs(60), "the buffered output is stored", || {
+        let logs = docker.ok(&["logs", "talker"]);
+        let is_complete = logs == format!("ready\n{}", want.join("\n"));
+        is_complete.then_some(()).ok_or(format!("{} bytes of output", logs.len()))
+    });
     wait::until(Duration::from_secs(60), "containers are placed again", || {
         let outcome = docker.run(&["run", "--rm", "busybox", "true"]);
         if outcome.code == Some(0) { Ok(()) } else { Err(outcome.stderr) }

@@ -74,7 +74,7 @@ impl Agent {
                 // the signal.
                 self.halt(0);
             }
-            HostToGuest::LogCredit { upto } => self.output.raise_credit(upto),
+            HostToGuest::LogCredit { upto } => self.output.set_credit(upto),
             HostToGuest::SampleStats => {
                 let stats = cgroup::sample(self.interfaces.device());
                 self.send_to_node(GuestToHost::Stats(Box::new(stats)));

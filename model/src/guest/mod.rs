@@ -142,7 +142,7 @@ pub enum HostToGuest {
     /// ignores signals without a handler, except SIGKILL and SIGSTOP. Shortly after the start, a
     /// signal is deferred until a handler is installed.
     Signal { number: u8 },
-    /// Lets the log grow to `upto` bytes.
+    /// Lets the log grow to `upto` bytes. An agent of an earlier release ignores a lower limit.
     LogCredit { upto: u64 },
     /// Requests a `Stats` message.
     SampleStats,

@@ -36,7 +36,7 @@ pub struct GuestSpec {
     pub shm_size: Bytes,
     pub confinement: Confinement,
     pub health: Option<HealthCheck>,
-    /// Initial size limit of the log in bytes, which `LogCredit` raises. At the limit, the process
+    /// Initial size limit of the log in bytes, which `LogCredit` changes. At the limit, the process
     /// blocks as on a full pipe.
     pub log_credit: u64,
 }

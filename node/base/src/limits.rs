@@ -16,6 +16,9 @@ pub struct Limits {
     pub archive_mib: u64,
     /// The maximum size of the container output that one run may log to its datastore, in MiB.
     pub log_mib: u64,
+    /// The maximum size of one run's output that waits in the run directory for its datastore, in
+    /// MiB, 1 to 256.
+    pub output_buffer_mib: u64,
     /// How long unused images and layers are retained, in seconds, 60 to 31,536,000.
     pub image_grace_seconds: u64,
 }
@@ -27,6 +30,7 @@ impl Default for Limits {
             image_loads: 2,
             archive_mib: 64 << 10,
             log_mib: 1024,
+            output_buffer_mib: 32,
             image_grace_seconds: 3600,
         }
     }

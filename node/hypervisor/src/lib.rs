@@ -71,6 +71,11 @@ pub trait Hypervisor: Send + Sync + 'static {
     /// Returns the maximum size of a run's output log.
     fn log_limit(&self) -> berth_model::Bytes;
 
+    /// Returns the maximum size of a run's output that is not on its datastore yet.
+    fn output_buffer_limit(&self) -> berth_model::Bytes {
+        self.log_limit()
+    }
+
     /// Returns the local syslog servers that containers may log to.
     fn syslog(&self) -> &SyslogOptions;
 

@@ -27,7 +27,7 @@ pub struct LaunchPlan {
     pub base: PathBuf,
     pub delta: PathBuf,
     pub delta_size: Bytes,
-    /// The log file to which the container's output is appended.
+    /// The file to which the container's output is appended: its log, or a buffer in front of it.
     pub log: PathBuf,
     pub run_directory: PathBuf,
     /// The network mode. Details of the attached networks are sent to the guest separately.

@@ -229,6 +229,7 @@ impl Options {
         between("limits.image_loads", limits.image_loads as u64, 1, 64, "must be 1 to 64")?;
         between("limits.archive_mib", limits.archive_mib, 1, 1 << 24, "must be 1 to 16,777,216")?;
         between("limits.log_mib", limits.log_mib, 1, 1 << 24, "must be 1 to 16,777,216")?;
+        between("limits.output_buffer_mib", limits.output_buffer_mib, 1, 256, "must be 1 to 256")?;
         let (grace, rule) = (limits.image_grace_seconds, "must be 60 to 31,536,000");
         between("limits.image_grace_seconds", grace, 60, 31_536_000, rule)?;
         for (option, seconds) in [

@@ -53,8 +53,8 @@ impl Logs {
         // Go from the newest run to the oldest, because the newest alone may contain the requested
         // number of last lines.
         for epoch in epochs.into_iter().rev() {
-            let watch =
-                (request.follow && epoch == request.epoch).then(|| LogWatch::new(directory));
+            let follows = request.follow && epoch == request.epoch;
+            let watch = if follows { Some(LogWatch::new(directory).await) } else { None };
             if wanted == Some(0) && watch.is_none() {
                 break;
             }

@@ -1,4 +1,4 @@
-//! Reads the output of container VMs from the log files that QEMU appends to.
+//! Reads the output of container VMs from their log files.
 //!
 //! ```text
 //! <datastore>/containers/<id>/log.<epoch>     records of one run, see `berth_wire::record`
@@ -12,9 +12,10 @@
 //! - An attached client gets every byte or an error.
 //! - A file corrupted by a guest yields an error, never invented bytes.
 //!
-//! This module does not write output. [`trim`] discards old output that no reader needs (see
-//! [`Readers`]).
+//! Output reaches the file from QEMU, or through `buffer`. [`trim`] discards old output that no
+//! reader needs (see [`Readers`]).
 
+mod buffer;
 mod file;
 mod lines;
 mod logs;
@@ -26,6 +27,7 @@ mod tests;
 mod trim;
 mod watch;
 
+pub(crate) use buffer::OutputBuffer;
 pub(crate) use file::first_data;
 pub use logs::{Logs, LogsRequest};
 pub use reader::Reader;

@@ -54,7 +54,7 @@ impl Reader {
         let path = log_path(directory, epoch);
         // Register the read position and start watching the directory before opening the log, so
         // that no trim or write in between is missed.
-        let (read_position, watch) = (readers.attach(), LogWatch::new(directory));
+        let (read_position, watch) = (readers.attach(), LogWatch::new(directory).await);
         let file = LogFile::open(path.clone()).await.map_err(io_error(&path))?;
         let offset = match (&file, from) {
             (Some(file), OutputFrom::Now) => file.last_boundary().await.map_err(io_error(&path))?,
@@ -79,7 +79,7 @@ impl Reader {
         readers: &Readers,
     ) -> Result<Reader, OutputError> {
         let path = log_path(directory, epoch);
-        let watch = LogWatch::new(directory);
+        let watch = LogWatch::new(directory).await;
         let file = LogFile::open(path.clone()).await.map_err(io_error(&path))?;
         let mut reader = Reader::starting_at(directory, epoch, file, offset, Some(watch));
         reader.end_with(readers);
@@ -183,7 +183,7 @@ impl Reader {
             return Ok(());
         }
         if let (Some(file), Some(watch)) = (&self.file, &mut self.watch) {
-            watch.watch_file(&self.path);
+            watch.watch_file(&self.path).await;
             let removed = file.stat().await?.removed;
             // Check for the run's end before the last read of the log. The exit file is written
             // after the last byte of output, so this order misses no output.

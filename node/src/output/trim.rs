@@ -1,6 +1,6 @@
 //! Keeps logs within their size limit while they are written and read.
 //!
-//! QEMU appends to a run's file and readers track offsets in it, so the file is never rotated.
+//! A run's file is appended to, and readers track offsets in it, so the file is never rotated.
 //! Instead, a hole is punched from the start of the file to a record boundary.
 //!
 //! Guarantees:

@@ -28,25 +28,32 @@ static INSTANCE: LazyLock<Option<OwnedFd>> = LazyLock::new(|| {
 });
 
 /// A watch on one log file.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct LogWatch {
     changed: Arc<Notify>,
-    directory: Option<i32>,
-    file: Option<i32>,
+    _directory: Option<Registration>,
+    file: Option<Registration>,
+}
+
+/// One waiter's share of an inotify watch.
+#[derive(Debug)]
+struct Registration {
+    descriptor: i32,
+    changed: Arc<Notify>,
 }
 
 impl LogWatch {
     /// Watches `directory` for new files: the log and the run's exit file.
-    pub fn new(directory: &Path) -> LogWatch {
+    pub async fn new(directory: &Path) -> LogWatch {
         let (changed, flags) =
             (Arc::default(), WatchFlags::CREATE | WatchFlags::MOVED_TO | WatchFlags::DELETE_SELF);
-        LogWatch { directory: add(directory, flags, &changed), changed, file: None }
+        LogWatch { _directory: add(directory, flags, &changed).await, changed, file: None }
     }
 
     /// Starts watching the log for growth. Call this once the file exists.
-    pub fn watch_file(&mut self, path: &Path) {
-        if self.file.is_none() && self.directory.is_some() {
-            self.file = add(path, WatchFlags::MODIFY | WatchFlags::ATTRIB, &self.changed);
+    pub async fn watch_file(&mut self, path: &Path) {
+        if self.file.is_none() {
+            self.file = add(path, WatchFlags::MODIFY | WatchFlags::ATTRIB, &self.changed).await;
         }
     }
 
@@ -57,17 +64,15 @@ impl LogWatch {
     }
 }
 
-impl Drop for LogWatch {
+impl Drop for Registration {
     fn drop(&mut self) {
         let mut all = waiters();
-        for descriptor in self.directory.into_iter().chain(self.file) {
-            let others = all.entry(descriptor).or_default();
-            others.retain(|it| !Arc::ptr_eq(it, &self.changed));
-            if let Some(events) = INSTANCE.as_ref().filter(|_| others.is_empty()) {
-                all.remove(&descriptor);
-                // The kernel has already removed the watch of a deleted file.
-                let _ = inotify::remove_watch(events, descriptor);
-            }
+        let others = all.entry(self.descriptor).or_default();
+        others.retain(|it| !Arc::ptr_eq(it, &self.changed));
+        if let Some(events) = INSTANCE.as_ref().filter(|_| others.is_empty()) {
+            all.remove(&self.descriptor);
+            // The kernel has already removed the watch of a deleted file.
+            let _ = inotify::remove_watch(events, self.descriptor);
         }
     }
 }
@@ -78,12 +83,16 @@ fn waiters() -> MutexGuard<'static, BTreeMap<i32, Vec<Arc<Notify>>>> {
     ALL.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn add(path: &Path, flags: WatchFlags, changed: &Arc<Notify>) -> Option<i32> {
-    // This can hang with its datastore, so it runs without the lock. After a race with a removal, the timeout applies.
-    let descriptor = inotify::add_watch(INSTANCE.as_ref()?, path, flags).ok()?;
-    waiters().entry(descriptor).or_default().push(Arc::clone(changed));
-    changed.notify_one();
-    Some(descriptor)
+async fn add(path: &Path, flags: WatchFlags, changed: &Arc<Notify>) -> Option<Registration> {
+    let (events, path, changed) = (INSTANCE.as_ref()?, path.to_owned(), Arc::clone(changed));
+    let add = move || {
+        // This can hang with its datastore, so it runs without the lock. After a race with a removal, the timeout applies.
+        let descriptor = inotify::add_watch(events, path, flags)?;
+        waiters().entry(descriptor).or_default().push(Arc::clone(&changed));
+        changed.notify_one();
+        Ok(Registration { descriptor, changed })
+    };
+    super::file::blocking(add).await.ok()
 }
 
 fn dispatch() {
@@ -109,13 +118,15 @@ mod tests {
     #[tokio::test]
     async fn followers_share_a_watch_until_the_last_one_ends() {
         let directory = tempfile::tempdir().unwrap();
-        let mut all = Vec::from_iter((0..200).map(|_| LogWatch::new(directory.path())));
+        let mut all =
+            futures_util::future::join_all((0..200).map(|_| LogWatch::new(directory.path()))).await;
+        let descriptor_of = |watch: &LogWatch| watch._directory.as_ref().unwrap().descriptor;
         let mut last = all.pop().unwrap();
-        assert!(all.into_iter().all(|it| it.directory == last.directory));
+        assert!(all.into_iter().all(|it| descriptor_of(&it) == descriptor_of(&last)));
         last.changed().await;
         std::fs::write(directory.path().join("log"), "").unwrap();
         tokio::time::timeout(Duration::from_secs(60), last.changed.notified()).await.unwrap();
-        let descriptor = last.directory.unwrap();
+        let descriptor = descriptor_of(&last);
         drop(last);
         assert!(!waiters().contains_key(&descriptor));
     }

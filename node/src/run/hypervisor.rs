@@ -72,6 +72,7 @@ pub(super) async fn hypervisor(
                 },
                 deadlines: settings.deadlines,
                 log_limit,
+                output_buffer_limit: Bytes::mib(settings.limits.output_buffer_mib),
                 syslog: settings.syslog.clone(),
                 confiner,
                 clones: clones(settings, metrics),

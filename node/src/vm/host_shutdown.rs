@@ -41,8 +41,18 @@ pub async fn flush_and_power_off(run_directories: &[PathBuf]) -> io::Result<Vec<
     for current in 0..3 {
         let group = runs.iter().filter(|run| turn(run) == current);
         let flushes = group.map(|run| async move {
-            let (name, error) = (&run.order.name, flush(run).await.err()?);
-            Some(format!("container VM {name} was not flushed, and may lose writes: {error}"))
+            let (name, flushed) = (&run.order.name, flush(run).await);
+            let buffer = crate::output::OutputBuffer::of(&run.plan());
+            let stored = tokio::time::timeout(ANSWER_TIMEOUT, buffer.flush()).await;
+            match (flushed, stored.unwrap_or_else(|elapsed| Err(elapsed.into()))) {
+                (Err(error), _) => Some(format!(
+                    "container VM {name} was not flushed, and may lose writes: {error}"
+                )),
+                (Ok(()), Err(error)) => {
+                    Some(format!("container VM {name} loses its buffered output: {error}"))
+                }
+                (Ok(()), Ok(())) => None,
+            }
         });
         warnings.extend(join_all(flushes).await.into_iter().flatten());
     }

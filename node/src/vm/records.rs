@@ -6,6 +6,7 @@
 //! <run>/<id>/<epoch>/migration.json    this host's role in the last migration; written first
 //! <run>/<id>/<epoch>/shape.json        the shape of a VM that came from another host
 //! <run>/<id>/<epoch>/base              a link to that VM's base disk
+//! <run>/<id>/<epoch>/output            the output buffer, if the datastore is another file system
 //! <datastore>/containers/<id>/base.squashfs        that disk, if it migrated; until the next run
 //! <datastore>/containers/<id>/exit.<epoch>.json    the exit status; written before it is reported
 //! ```

@@ -30,6 +30,8 @@ const GRACE: StopOrder = StopOrder { signal: 15, grace_seconds: Some(10) };
 /// A test host with one datastore and one run.
 struct Fixture {
     root: tempfile::TempDir,
+    /// The run directories are on another file system than the datastore, as on a real host.
+    run: tempfile::TempDir,
     hypervisor: Arc<Simulated>,
     metrics: VmMetrics,
     registry: berth_metrics::Registry,
@@ -53,6 +55,7 @@ impl Fixture {
         let (fact_sender, facts) = mpsc::channel(8);
         Fixture {
             root: tempfile::tempdir().unwrap(),
+            run: tempfile::tempdir_in("/dev/shm").unwrap(),
             hypervisor: Arc::new(Simulated::new(Deadlines::default(), Bytes::mib(1))),
             metrics: VmMetrics::register(&registry).unwrap(),
             registry,
@@ -79,7 +82,7 @@ impl Fixture {
             },
             directory: self.root.path().join("datastore/containers").join(container.to_string()),
             base: self.root.path().join("base.squashfs"),
-            run_directory: self.root.path().join("run").join(container.to_string()).join("1"),
+            run_directory: self.run.path().join("run").join(container.to_string()).join("1"),
             volumes: vec![],
         }
     }
@@ -387,7 +390,7 @@ async fn run_survives_dropped_actor_and_is_adopted() {
     let handle = fixture.start();
     fixture.started().await;
     drop(handle);
-    let saved = saved_settings(&fixture.root.path().join("run")).await.unwrap();
+    let saved = saved_settings(&fixture.run.path().join("run")).await.unwrap();
     assert_eq!(saved, [fixture.settings()]);
 
     let handle = fixture.adopt();

@@ -33,8 +33,9 @@ pub(super) async fn find_previous_run(
     if let Some(machine) = hypervisor.adopt(&settings.run_directory, &plan.name()).await? {
         return Ok((PreviousState::Machine { started_at }, Some(machine), started_at));
     }
-    let launched = plan.log.try_exists().map_err(LaunchError::io("access", &plan.log))?
-        || started_at.is_some();
+    let launched =
+        tokio::fs::try_exists(&plan.log).await.map_err(LaunchError::io("access", &plan.log))?
+            || started_at.is_some();
     Ok((PreviousState::Nothing { launched }, None, started_at))
 }
 

@@ -317,6 +317,10 @@ impl Hypervisor for Qemu {
         self.options.log_limit
     }
 
+    fn output_buffer_limit(&self) -> Bytes {
+        self.options.output_buffer_limit
+    }
+
     fn syslog(&self) -> &SyslogOptions {
         &self.options.syslog
     }

@@ -32,6 +32,8 @@ pub struct QemuOptions {
     pub deadlines: Deadlines,
     /// Maximum size of the output log of one run.
     pub log_limit: Bytes,
+    /// Maximum size of one run's output that is not on its datastore yet.
+    pub output_buffer_limit: Bytes,
     pub syslog: SyslogOptions,
     pub confiner: Confiner,
     pub clones: ClonesOptions,
@@ -61,6 +63,7 @@ impl QemuOptions {
             taps: false,
             deadlines: Deadlines::default(),
             log_limit: Bytes::gib(1),
+            output_buffer_limit: Bytes::mib(32),
             syslog: SyslogOptions::default(),
             confiner: Confiner::without_groups(),
             clones,

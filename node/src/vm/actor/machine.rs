@@ -2,13 +2,13 @@
 
 use super::VmActor;
 use super::volumes::cut_power;
+use crate::output::OutputBuffer;
 use crate::vm::dhcp_leases::NicLeases;
 use crate::vm::disk_claim::DiskClaim;
 use crate::vm::guest_link::{self, GuestEvent};
 use crate::vm::lifecycle::{
     GuestAgentEvent, HypervisorEvent, LifecycleEvent, LifecycleState, PowerOffCause, PreviousState,
 };
-use crate::vm::migration::RunOwner;
 use crate::vm::records::{self, off_thread};
 use crate::vm::translation::{
     agent_status_event, find_previous_run, not_started, setup_failed, start_failure, vm_sample,
@@ -18,7 +18,7 @@ use crate::{output, volumes};
 use actix::prelude::*;
 use berth_model::guest::{GuestStatus, HostToGuest};
 use berth_model::secret::{Plaintext, SecretMount};
-use berth_model::{Limits, LogDriver, SecretId};
+use berth_model::{Bytes, Limits, LogDriver, SecretId};
 use berth_node_hypervisor::{LaunchError, RunningVm};
 use rand::RngCore as _;
 use std::collections::BTreeSet;
@@ -135,7 +135,11 @@ impl VmActor {
             let mut claim = None;
             loop {
                 let _admission = crate::keeper::admit(&settings).await?;
-                match hypervisor.launch(&plan).await {
+                let buffered = OutputBuffer::create(plan.clone()).await;
+                match hypervisor
+                    .launch(&buffered.map_err(LaunchError::io("create", &plan.log))?)
+                    .await
+                {
                     Err(LaunchError::DiskInUse(_)) if Instant::now() < deadline => {}
                     launched => return launched,
                 }
@@ -169,6 +173,7 @@ impl VmActor {
         self.metrics.machine_runs(true);
         self.machine.send_replace(Some(machine.clone()));
         self.apply_cpu_shares(context);
+        self.drain_buffer(context);
         // Register the VM with the switch while it boots. The switch already knows an adopted VM.
         if !self.adopted {
             self.plug();
@@ -321,7 +326,8 @@ impl VmActor {
     fn send_setup(&mut self, files: Vec<(SecretId, Plaintext)>, context: &mut Context<Self>) {
         let mut bytes = vec![0; 64];
         rand::rng().fill_bytes(&mut bytes);
-        let spec = guest_spec::guest_spec(&self.settings, self.hypervisor.log_limit());
+        (self.granted_credit, self.is_log_credit_known) = (self.current_credit(), true);
+        let spec = guest_spec::guest_spec(&self.settings, Bytes(self.granted_credit));
         self.send_to_guest(guest_link::time(), context);
         self.send_to_guest(HostToGuest::Entropy { bytes }, context);
         self.send_nics(context);
@@ -405,9 +411,10 @@ impl VmActor {
             let (name, cpu) = (&self.settings.order.name, usage.cpu.as_secs_f64());
             self.metrics.hypervisor_used(&self.container, name, cpu, usage.resident.0);
         }
+        self.check_local_files(context);
         // Skip the disk checks and the log trimming during a migration, because another host may
         // take over the disks and the log at any moment.
-        if !matches!(*self.owner.borrow(), RunOwner::Here) {
+        if !self.owns_run() {
             return;
         }
         let (vm, plan) = (machine.clone(), self.plan.clone());

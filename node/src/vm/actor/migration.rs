@@ -16,6 +16,7 @@ use actix::prelude::*;
 use berth_node_hypervisor::{Hypervisor, LaunchPlan, RunningVm};
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Delay between attempts to find an existing VM, and between attempts to resume a paused VM.
@@ -64,6 +65,8 @@ impl VmActor {
             requests: self.requests.clone(),
             started_at: self.started_at.unwrap_or_else(berth_node_base::clock::now),
             log_credit: self.log_credit,
+            buffer: self.buffer.clone(),
+            is_handing_over: self.is_handing_over.clone(),
             mirrors,
             facts: self.facts.clone(),
         };
@@ -86,6 +89,10 @@ impl VmActor {
                 return actor.event(LifecycleEvent::Migrating(MigrationEvent::Moved), context);
             }
             actor.request(GuestLinkRequest::Stay, context);
+            if actor.is_handing_over.swap(false, Ordering::Relaxed) {
+                actor.granted_credit = 0;
+                actor.grant_credit(context);
+            }
             actor.resumes_here(&participant, context);
             actor.forward_output();
             actor.event(LifecycleEvent::Migrating(MigrationEvent::Stayed), context);
@@ -210,6 +217,7 @@ impl VmActor {
     ) {
         self.started_at = records::started_at(&self.settings.run_directory);
         self.log_credit = self.log_credit.max(participant.log_credit);
+        self.is_log_credit_known = participant.link.is_some();
         self.vm_launched(machine.clone(), context);
         self.resumes_here(&participant, context);
         if let Some(link) = participant.link {
@@ -219,6 +227,7 @@ impl VmActor {
             // Delay trimming the log, so that clients that were attached on the source host can
             // reconnect here without missing output.
             self.await_late_readers(context);
+            self.grant_credit(context);
             self.announce(machine, context);
         }
         self.event(

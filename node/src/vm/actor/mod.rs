@@ -21,7 +21,7 @@ use super::lifecycle::{self, LifecycleAction, LifecycleEvent, LifecycleState, Or
 use super::migration::RunOwner;
 use super::translation::phase_of;
 use crate::networks::Networks;
-use crate::output::Readers;
+use crate::output::{OutputBuffer, Readers};
 use crate::vm_settings::VmSettings;
 use actix::prelude::*;
 use berth_metrics::vm::VmMetrics;
@@ -31,6 +31,7 @@ use berth_model::{Attachments, Fact, Health, HealthReport, NetworkId, Timestamp}
 use berth_node_hypervisor::{BootSlot, Deadlines, Hypervisor, LaunchPlan, RunningVm, StartGuard};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -89,6 +90,7 @@ pub fn spawn(
     };
     let log_credit = hypervisor.log_limit().0;
     let actor = VmActor {
+        buffer: OutputBuffer::of(&settings.plan()),
         plan: settings.plan(),
         container: settings.container.to_string(),
         deadlines: volumes::deadlines(hypervisor.deadlines(), &settings.order.spec),
@@ -120,6 +122,10 @@ pub fn spawn(
         attached,
         health,
         log_credit,
+        is_log_credit_known: false,
+        granted_credit: 0,
+        is_handing_over: Arc::default(),
+        is_trimming: false,
         readers,
         forwarding: None,
         forwarding_stop: None,
@@ -175,8 +181,16 @@ struct VmActor {
     /// The attached networks, as last reported by the guest agent.
     attached: watch::Sender<Option<BTreeSet<NetworkId>>>,
     health: watch::Sender<HealthReport>,
-    /// Offset in the container's log up to which the guest is allowed to write output.
+    /// Offset up to which the size limit of the log allows output.
     log_credit: u64,
+    /// False until the guest's setup, the arrival of a migration, or an adopted run's first trim.
+    is_log_credit_known: bool,
+    /// The credit that this actor last sent to the guest. The output buffer may keep it below `log_credit`.
+    granted_credit: u64,
+    /// Set by a migration once it has given the guest all of `log_credit`.
+    is_handing_over: Arc<AtomicBool>,
+    buffer: OutputBuffer,
+    is_trimming: bool,
     /// The clients attached to the run's log.
     readers: Readers,
     /// The task that forwards the run's output to syslog.

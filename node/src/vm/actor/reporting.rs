@@ -18,11 +18,8 @@ async fn with_datastore_timeout<T>(work: impl Future<Output = io::Result<T>>) ->
 
 impl VmActor {
     pub(super) fn seek_end(&mut self, context: &mut Context<Self>) {
-        let log = self.plan.log.clone();
-        self.spawn_event(context, async move {
-            let search = with_datastore_timeout(off_thread(move || Ok(records::end_in_log(&log))));
-            LifecycleEvent::Sought(search.await.ok().flatten())
-        });
+        let search = self.logged_exit(DATASTORE_TIMEOUT);
+        self.spawn_event(context, async move { LifecycleEvent::Sought(search.await) });
     }
 
     pub(super) fn record(&mut self, outcome: RunOutcome, context: &mut Context<Self>) {
@@ -32,14 +29,21 @@ impl VmActor {
             started_at: self.started_at,
             verdict: outcome,
         };
-        let directory = self.settings.directory.clone();
+        let (directory, buffer) = (self.settings.directory.clone(), self.buffer.clone());
         // Do not sync the exit record of an auto-removed container, because it is never needed
         // after a power loss.
         let durable = !self.settings.order.spec.auto_remove;
         self.spawn_event(context, async move {
             let container = exit.container;
             let record = move || records::record_exit(&directory, &exit, durable);
-            if let Err(error) = with_datastore_timeout(off_thread(record)).await {
+            // Readers take the exit file as the end of the log.
+            let store = async {
+                if let Err(error) = buffer.flush().await {
+                    tracing::warn!(%container, %error, "cannot store the end of a run's output; will retry");
+                }
+                off_thread(record).await
+            };
+            if let Err(error) = with_datastore_timeout(store).await {
                 // The exit is reported to the cell even though it was not saved on disk. If the
                 // container's process exited by itself, a later node process can still find the
                 // exit in the container's log.
@@ -154,18 +158,27 @@ impl VmActor {
             }
         };
         let forwarding = self.forwarding.take().filter(|task| !task.is_finished());
+        let buffer = (self.owns_run() && !self.buffer.is_empty()).then(|| self.buffer.clone());
+        let forward_rest = self.forwarder(std::future::pending());
         self.spawn_event(context, async move {
-            match forwarding {
-                None => clean.await,
-                // Delete the run directory only after syslog forwarding ends. If the node stops
-                // first, the next node process then still finds the run and forwards the remaining
-                // output.
-                Some(forwarding) => drop(tokio::spawn(async move {
-                    // Ignore the join error: the syslog forwarding task never panics and is never
-                    // aborted.
-                    let _ = forwarding.await;
+            if forwarding.is_none() && buffer.is_none() {
+                clean.await;
+            } else {
+                // Delete the run directory only after the output has been stored and forwarded. If
+                // the node stops first, the next node process then still finds the run.
+                tokio::spawn(async move {
+                    if let Some(forwarding) = forwarding {
+                        // The syslog forwarding task never panics and is never aborted.
+                        let _ = forwarding.await;
+                    }
+                    if let Some(buffer) = buffer {
+                        buffer.finish().await;
+                        if let Some(forward_rest) = forward_rest {
+                            forward_rest.await;
+                        }
+                    }
                     clean.await;
-                })),
+                });
             }
             LifecycleEvent::Chore(TaskEvent::Cleaned)
         });

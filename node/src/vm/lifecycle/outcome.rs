@@ -59,8 +59,7 @@ const NOT_STARTED: i32 = 128;
 const KILLED: i32 = 137;
 
 const NOT_FLUSHED: &str = "the VM was powered off before its disk was flushed";
-const OUTPUT_LOST: &str =
-    "the end of the output could not be written and is lost; check whether the datastore is full";
+const OUTPUT_LOST: &str = "the end of the output could not be written and may be lost; check whether the datastore is full";
 
 impl PowerOffCause {
     /// Adds a "not flushed" error to an exit status from the log if the VM was powered off before

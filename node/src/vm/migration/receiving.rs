@@ -10,6 +10,7 @@ use super::MigrationError;
 use super::storage::StorageReceiver;
 use super::{AbortConditions, ChannelEnd, MigrationChannels, MigrationParticipant};
 use crate::networks::nic_socket_spec;
+use crate::output::OutputBuffer;
 use crate::vm::records::{self, off_thread};
 use crate::vm_settings::VmSettings;
 use crate::volumes::mirror_copy::MirrorCopy;
@@ -88,9 +89,11 @@ impl Receiving {
         storage.create_directories(&self.mirrors).await?;
         // Request the base disk only if it belongs in the container's directory and is missing
         // there. It may exist already if both hosts share that directory.
-        let lacks_base = plan.base.starts_with(&settings.directory) && !plan.base.exists();
+        let lacks_base = plan.base.starts_with(&settings.directory)
+            && !tokio::fs::try_exists(&plan.base).await.unwrap_or(false);
         self.abort_conditions.during(storage.fetch_files(channel, lacks_base)).await?;
         storage.make_disks(self.hypervisor.as_ref(), &plan).await?;
+        let plan = OutputBuffer::create(plan).await.map_err(MigrationError::TargetDatastore)?;
         let admission =
             crate::keeper::admit(&settings).await.map_err(MigrationError::NotAdmitted)?;
         // Not cancellable: an abort during the launch would leak the VM.
@@ -120,9 +123,10 @@ impl Receiving {
         // log before the source wrote its last output, and would otherwise append at the stale file
         // size.
         let reopened = async {
-            let pushed = super::sending::flush_to_datastore(&settings).await;
-            pushed.map_err(MigrationError::TargetDatastore)
+            super::sending::flush_to_datastore(&settings).await?;
+            OutputBuffer::of(&settings.plan()).skip_to_end_of_log().await
         };
+        let reopened = async { reopened.await.map_err(MigrationError::TargetDatastore) };
         self.abort_conditions.during(reopened).await?;
         (participant.cost, participant.link) = (cost, Some(link));
         Ok(())

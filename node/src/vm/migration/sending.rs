@@ -8,17 +8,21 @@
 use super::MigrationError;
 use super::storage::StorageSender;
 use super::{AbortConditions, ChannelEnd, MigrationChannels, MigrationParticipant, ownership};
+use crate::output::OutputBuffer;
 use crate::vm::VmFacts;
 use crate::vm::guest_link::GuestLinkRequest;
 use crate::vm::records::{self, off_thread};
 use crate::vm_settings::VmSettings;
 use crate::volumes::mirror_copy::MirrorCopy;
+use berth_model::guest::HostToGuest;
 use berth_model::handover::{Handover, HandoverOffer, VmShape};
 use berth_model::migration::{MigrationCost, MigrationNumber, MigrationOrder};
 use berth_model::stream::DATA_MAX;
 use berth_model::{Bytes, Fact, Timestamp};
 use berth_node_hypervisor::{GuestStream, MonitorError, RunningVm};
 use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::io::AsyncReadExt as _;
 use tokio::sync::{mpsc, oneshot};
@@ -41,6 +45,8 @@ pub(in crate::vm) struct Sending {
     pub requests: mpsc::Sender<GuestLinkRequest>,
     pub started_at: Timestamp,
     pub log_credit: u64,
+    pub buffer: OutputBuffer,
+    pub is_handing_over: Arc<AtomicBool>,
     pub mirrors: Vec<MirrorCopy>,
     pub facts: VmFacts,
 }
@@ -57,6 +63,8 @@ impl Sending {
             requests,
             started_at,
             log_credit,
+            buffer,
+            is_handing_over,
             mirrors,
             facts,
         } = self;
@@ -83,6 +91,7 @@ impl Sending {
             }
             let offer = HandoverOffer { shape, started_at: *started_at, log_credit: *log_credit };
             channel.send(Handover::Offer(Box::new(offer))).await?;
+            storage.flush_output(buffer).await?;
             // Make one round trip to the guest agent, to ensure that the guest link's handshake is
             // complete. Only then can the link's state be saved for the target host.
             let _ = ask(requests, GuestLinkRequest::Sample).await;
@@ -95,7 +104,13 @@ impl Sending {
             let (sent, halted_at, ()) =
                 tokio::try_join!(stream_state(&mut state, channel), state_sent, switched)?;
             switch_over.paused(halted_at).await;
-            storage.send_log(channel, None).await?;
+            storage.send_last_output(channel, buffer).await?;
+            if buffer.path().is_some() {
+                // A target of an earlier release assumes that the guest has the offered credit.
+                is_handing_over.store(true, Ordering::Relaxed);
+                let credit = GuestLinkRequest::Send(HostToGuest::LogCredit { upto: *log_credit });
+                requests.send(credit).await.map_err(|_| MigrationError::NoAgentConnection)?;
+            }
             let (link, flushed) = tokio::join!(
                 ask(requests, GuestLinkRequest::HandOver),
                 flush_to_datastore(&settings)

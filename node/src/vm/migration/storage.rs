@@ -12,6 +12,7 @@ use super::MigrationError;
 use super::files::{self, BASE_INCOMING, IncomingFiles, OutgoingFiles};
 use super::sending::IDLE_TIMEOUT;
 use super::{ChannelEnd, MigrationParticipant};
+use crate::output::OutputBuffer;
 use crate::vm::records::{self, off_thread};
 use crate::vm_settings::VmSettings;
 use crate::volumes::{self, mirror_copy};
@@ -24,6 +25,7 @@ use berth_node_hypervisor::{
 };
 use mirror_copy::{CopyDirectory, MirrorCopy};
 use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -113,7 +115,8 @@ impl StorageSender {
                 .await
                 .map_err(|_| MigrationError::TargetUnresponsive)??;
             if in_sync? {
-                return self.send_log(channel, self.order.bandwidth).await;
+                let log = self.log();
+                return self.send_output(channel, &log, self.order.bandwidth).await;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -128,18 +131,45 @@ impl StorageSender {
         mirroring(machine)?.switch_over().await.map_err(MigrationError::from_mirror_job)
     }
 
-    /// Sends the output that the guest has logged since the previous call.
-    pub async fn send_log(
+    /// Stores the buffered output. If the log moves too, its datastore may be full.
+    pub async fn flush_output(&self, buffer: &OutputBuffer) -> Result<(), MigrationError> {
+        match buffer.flush().await {
+            Err(error) if !self.has_delta() => Err(MigrationError::SourceDatastore(error)),
+            Ok(()) | Err(_) => Ok(()),
+        }
+    }
+
+    /// Makes all output of the paused guest available to the target.
+    pub async fn send_last_output(
         &mut self,
         channel: &mut ChannelEnd,
+        buffer: &OutputBuffer,
+    ) -> Result<(), MigrationError> {
+        self.flush_output(buffer).await?;
+        let (_hold, log) = (buffer.hold().await, self.log());
+        for file in [log.as_path()].into_iter().chain(buffer.path()) {
+            self.send_output(channel, file, None).await?;
+        }
+        Ok(())
+    }
+
+    /// Sends the output that no earlier call has sent. `file` is the log or its buffer.
+    async fn send_output(
+        &mut self,
+        channel: &mut ChannelEnd,
+        file: &Path,
         bandwidth: Option<Bytes>,
     ) -> Result<(), MigrationError> {
         if !self.has_delta() {
             return Ok(());
         }
-        let log = crate::output::log_path(&self.settings.directory, self.settings.epoch);
+        let log = self.log();
         let name = log.file_name().unwrap_or_default().to_string_lossy();
-        self.files.send(channel, (&name, &log), bandwidth).await
+        self.files.send(channel, (&name, file), bandwidth).await
+    }
+
+    fn log(&self) -> PathBuf {
+        crate::output::log_path(&self.settings.directory, self.settings.epoch)
     }
 
     fn has_delta(&self) -> bool {

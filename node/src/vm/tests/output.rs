@@ -89,3 +89,39 @@ async fn output_written_while_node_was_down_is_forwarded_to_syslog() {
         String::from_utf8_lossy(&buffer[..count])
     );
 }
+
+#[actix_rt::test]
+async fn output_printed_without_node_and_datastore_reaches_the_log() {
+    let mut fixture = Fixture::new("print early; sleep 5; print late; forever");
+    let (handle, directory) = (fixture.start(), fixture.settings().directory);
+    fixture.started().await;
+    let away = directory.with_extension("away");
+    std::fs::rename(&directory, &away).unwrap();
+    drop(handle);
+    tokio::time::sleep(Duration::from_secs(6)).await;
+    let handle = fixture.adopt();
+    fixture.started().await;
+    std::fs::rename(&away, &directory).unwrap();
+    let mut reader = Reader::open(&directory, Epoch(1), OutputFrom::Start).await.unwrap();
+    for line in ["early\n", "late\n"] {
+        let chunk = tokio::time::timeout(TIMEOUT, reader.next()).await.unwrap().unwrap().unwrap();
+        assert_eq!(chunk.data, line.as_bytes());
+    }
+    handle.kill();
+    assert_eq!(fixture.exited().await.code, 137);
+}
+
+#[actix_rt::test]
+async fn output_of_a_run_that_ends_without_its_datastore_is_stored_when_that_returns() {
+    let mut fixture = Fixture::new("sleep 5; print late; exit 0");
+    let (handle, datastore) = (fixture.start(), fixture.root.path().join("datastore"));
+    fixture.started().await;
+    let away = datastore.with_extension("away");
+    std::fs::rename(&datastore, &away).unwrap();
+    assert_eq!(fixture.exited().await.code, 0);
+    tokio::time::sleep(TIMEOUT).await;
+    assert!(fixture.settings().run_directory.exists());
+    std::fs::rename(&away, &datastore).unwrap();
+    fixture.wait_for_end(&handle).await;
+    assert_eq!(fixture.output().await, "late\n");
+}

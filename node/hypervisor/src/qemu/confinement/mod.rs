@@ -43,6 +43,7 @@ use std::sync::Arc;
 const FILE: &str = "confinement.json";
 const FORMAT: u16 = 1;
 /// Memory allowed on top of a hypervisor's estimated usage, for worst-case caches and buffers.
+/// It also covers the run's output buffer, which a tmpfs charges to the hypervisor.
 const HEADROOM: Bytes = Bytes::mib(512);
 /// Estimated memory usage of a storage daemon, which opens a disk without a VM.
 const DISK_DAEMON_MEMORY: Bytes = Bytes::mib(64);
