@@ -57,7 +57,7 @@ fn image_is_copied_on_first_use_without_constraining_placement() {
         cell.load_busybox().await;
         for number in [1, 2, 1, 2] {
             let body = json!({"image": "busybox", "command": ["sleep"], "start": true,
-                "demand": {"host_labels": {"number": number.to_string()}}});
+                "labels": {"berth.ha": "off"}, "demand": {"host_labels": {"number": number.to_string()}}});
             let created = http::post(cell.api, "/v1/container-vms?wait", &body.to_string()).await;
             assert_eq!(created.status, 201, "{created:?}");
             assert_eq!(created.json()["host"], format!("host-{number}"));

@@ -1,7 +1,10 @@
 //! Stored data and commands that keep workloads protected.
 
 use crate::self_check::SchedulerReport;
-use crate::{ContainerId, Demand, Placement, ReservationId, Resources, Timestamp};
+use crate::{
+    ContainerId, DatastoreId, Demand, EndpointId, Image, ImageId, Placement, ReservationId,
+    Resources, Timestamp,
+};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -27,6 +30,24 @@ pub enum ProtectionCommand {
         report: SchedulerReport,
     },
     Data(crate::volume_data::DataCommand),
+    /// Records that a datastore has an image. A removed image stays removed.
+    RecordImageCopy(ImageCopy),
+    /// Leaves a surplus copy of an unused image to garbage collection.
+    DropImageCopy(ImageCopy),
+}
+
+/// An endpoint's image on one datastore.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ImageCopy {
+    pub endpoint: EndpointId,
+    pub image: ImageId,
+    pub datastore: DatastoreId,
+}
+
+impl ImageCopy {
+    pub fn of(image: &Image, datastore: DatastoreId) -> ImageCopy {
+        ImageCopy { endpoint: image.meta.endpoint, image: image.id, datastore }
+    }
 }
 
 /// The start times of a volume's backups, by backup store and name.

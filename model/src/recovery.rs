@@ -71,4 +71,6 @@ pub enum RecoveryCommand {
     Release { record: Record, datastore: Option<DatastoreId> },
     /// Makes a stopped container VM use the delta disk on this datastore. Its current disk is kept.
     UseDelta { container: ContainerId, datastore: DatastoreId },
+    /// Records that the datastore lacks these images. An image's only copy stays recorded.
+    ImagesMissing { datastore: DatastoreId, images: Vec<crate::ImageId> },
 }

@@ -1,5 +1,5 @@
 //! Mounts for tests: a resizable tmpfs, which simulates a full disk without filling a real disk,
-//! and a read-only bind mount.
+//! a file system that can be stalled, and a read-only bind mount.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -43,6 +43,52 @@ impl Tmpfs {
 }
 
 impl Drop for Tmpfs {
+    fn drop(&mut self) {
+        unmount(self.path());
+    }
+}
+
+/// An ext4 file system on a loop device, whose writes can be stalled. It is unmounted on drop.
+pub struct Stallable {
+    directory: tempfile::TempDir,
+}
+
+/// Writes block until this is dropped.
+pub struct Stall<'a>(&'a Stallable);
+
+impl Stallable {
+    /// Mounts a sparse file system of `mib` MiB.
+    ///
+    /// # Panics
+    /// If this user may not mount, or the kernel has no loop devices.
+    pub fn mount(mib: u64) -> Stallable {
+        let image = tempfile::NamedTempFile::new().expect("a temporary file");
+        image.as_file().set_len(mib << 20).expect("a sparse file");
+        let directory = tempfile::Builder::new().prefix("berth-ext4-").tempdir();
+        let directory = directory.expect("a directory to mount on");
+        as_root(&["/sbin/mkfs.ext4", "-q", "-E", "lazy_itable_init=0", text(image.path())]);
+        as_root(&["mount", "-o", "loop", text(image.path()), text(directory.path())]);
+        as_root(&["chmod", "0777", text(directory.path())]);
+        Stallable { directory }
+    }
+
+    pub fn path(&self) -> &Path {
+        self.directory.path()
+    }
+
+    pub fn stall(&self) -> Stall<'_> {
+        as_root(&["/sbin/fsfreeze", "--freeze", text(self.path())]);
+        Stall(self)
+    }
+}
+
+impl Drop for Stall<'_> {
+    fn drop(&mut self) {
+        as_root(&["/sbin/fsfreeze", "--unfreeze", text(self.0.path())]);
+    }
+}
+
+impl Drop for Stallable {
     fn drop(&mut self) {
         unmount(self.path());
     }

@@ -59,3 +59,4 @@ mod trust;
 mod volume_jobs;
 mod volumes;
 mod volumes_on_nfs;
+mod without_nas;

@@ -272,6 +272,7 @@ impl Scenario {
             "-d",
             "--name",
             "next",
+            "--label=berth.ha=off",
             "-v",
             "data:/data",
             "busybox",

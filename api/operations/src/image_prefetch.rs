@@ -21,6 +21,7 @@ use berth_model::{
 };
 use berth_scheduler::{Consistency, Fleet, Request, Scheduler, SubmitError};
 use berth_scheduler_core::placement::PlacementQuery;
+use rand::seq::IteratorRandom as _;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -37,11 +38,13 @@ pub struct ImagePrefetcher<'a> {
 }
 
 #[derive(Debug, thiserror::Error)]
-enum PrefetchError {
+pub(crate) enum PrefetchError {
     #[error("no connected host can access datastore {0}")]
     Unreached(DatastoreId),
     #[error("no connected host can access a datastore that has the image")]
     Unavailable,
+    #[error("the copy timed out")]
+    TimedOut,
     #[error(transparent)]
     Stream(#[from] crate::streams::StreamError),
     #[error(transparent)]
@@ -101,27 +104,7 @@ impl ImagePrefetcher<'_> {
         image: &Image,
         to: DatastoreId,
     ) -> Result<(), PrefetchError> {
-        let with_image = |host| Some((host, datastore_with_image(host, image)?));
-        let anywhere =
-            || image.datastores.iter().flat_map(|id| connected(fleet, *id)).find_map(with_image);
-        let reaches = |host: &&Host| host.facts.datastores.contains_key(&to);
-        let source = connected(fleet, to).find_map(with_image).or_else(anywhere);
-        let (source, from) = source.ok_or(PrefetchError::Unavailable)?;
-        // Requests for the same image and datastore choose the same host, which copies the image
-        // once.
-        let target = if reaches(&source) { Some(source) } else { connected(fleet, to).next() };
-        let order = ImageTransferOrder {
-            image: image.id,
-            endpoint: image.meta.endpoint,
-            from,
-            to,
-            host: source.id,
-            address: source.facts.stream_address.clone(),
-        };
-        let request = StreamRequest::BringImage(Box::new(order));
-        let target = target.ok_or(PrefetchError::Unreached(to))?;
-        let (_open, mut receiver) = self.streams.open(target, request).await?.split();
-        while receiver.next().await?.is_some() {}
+        transfer(self.streams, fleet, image, to).await?;
         self.record(image, to).await
     }
 
@@ -188,6 +171,41 @@ impl ImagePrefetcher<'_> {
             body,
         }
     }
+}
+
+/// Has the nodes copy the image's files to a datastore. Does not record the copy.
+pub(crate) async fn transfer(
+    streams: &Streams,
+    fleet: &Fleet,
+    image: &Image,
+    to: DatastoreId,
+) -> Result<(), PrefetchError> {
+    let with_image = |host| Some((host, datastore_with_image(host, image)?));
+    // A random source, so that a damaged or stalled copy does not fail every attempt.
+    let anywhere = || {
+        let sources =
+            image.datastores.iter().filter_map(|id| Some((connected(fleet, *id).next()?, *id)));
+        sources.choose(&mut rand::rng())
+    };
+    let reaches = |host: &&Host| host.facts.datastores.contains_key(&to);
+    let source = connected(fleet, to).find_map(with_image).or_else(anywhere);
+    let (source, from) = source.ok_or(PrefetchError::Unavailable)?;
+    // Requests for the same image and datastore choose the same host, which copies the image
+    // once.
+    let target = if reaches(&source) { Some(source) } else { connected(fleet, to).next() };
+    let order = ImageTransferOrder {
+        image: image.id,
+        endpoint: image.meta.endpoint,
+        from,
+        to,
+        host: source.id,
+        address: source.facts.stream_address.clone(),
+    };
+    let request = StreamRequest::BringImage(Box::new(order));
+    let target = target.ok_or(PrefetchError::Unreached(to))?;
+    let (_open, mut receiver) = streams.open(target, request).await?.split();
+    while receiver.next().await?.is_some() {}
+    Ok(())
 }
 
 /// Returns the datastores to which the image must be copied for failover. The clusters that reach

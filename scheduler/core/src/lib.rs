@@ -8,6 +8,7 @@
 //! | [`detection`], [`liveness`] | find hosts that have failed |
 //! | [`mobility`] | chooses migrations for drains and balancing |
 //! | [`services`] | plans the tasks and rollouts of services |
+//! | [`image_copies`] | chooses the datastores that keep an image for failover |
 //! | [`headroom`] | sums the capacity of hosts, and what is left after a failure |
 //! | [`whatif`] | answers capacity questions without changing anything |
 //! | [`assignment`], [`directory`] | compute what each node and switch is sent |
@@ -21,6 +22,7 @@ pub mod detection;
 pub mod directory;
 pub mod fleet;
 pub mod headroom;
+pub mod image_copies;
 pub mod liveness;
 pub mod mobility;
 pub mod placement;

@@ -128,6 +128,7 @@ const STORAGE: &[&str] = &[
     "volumes::volume_is_adopted",
     "volumes::volume_data_survives",
     "volumes_on_nfs::",
+    "without_nas::",
 ];
 
 const FLEET: &[&str] = &[

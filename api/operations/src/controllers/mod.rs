@@ -1,4 +1,4 @@
-//! The leader's controllers: image garbage collection, volume removal, volume jobs, volume
+//! The leader's controllers: image copies, image garbage collection, volume removal, volume jobs, volume
 //! schedules, file servers, cold migrations, the stored objects of drained clusters, and datastore scans.
 //! The controller of services is in `services`, because it calls operations.
 //!
@@ -10,6 +10,7 @@ mod disk_relay;
 pub(crate) mod driver;
 mod evacuation;
 mod file_servers;
+mod image_copies;
 pub mod image_gc;
 
 #[cfg(test)]
@@ -77,6 +78,7 @@ impl Controllers {
             tokio::spawn(volume_removal::run(self.clone()));
             self.spawn(datastore_scan::DatastoreScans::from);
             self.spawn(file_servers::FileServers::from);
+            self.spawn(image_copies::ImageCopies::from);
             self.spawn(volume_jobs::VolumeJobs::from);
             self.spawn(cold_migrations::ColdMigrations::from);
             self.spawn(evacuation::Evacuation::from);

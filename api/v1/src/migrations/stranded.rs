@@ -12,6 +12,7 @@ use berth_api_operations::access::RequiredAccess;
 use berth_model::view::{StrandedItemView, StrandedView, bounds};
 use berth_model::{Access, Datastore, DatastoreId, EndpointId, VmState, VolumeState};
 use berth_scheduler::Fleet;
+use berth_scheduler_core::image_copies::stranded_on;
 use std::collections::BTreeSet;
 
 const OF_HOST: Operation = Operation {
@@ -108,10 +109,10 @@ fn stranded(fleet: &Fleet, is_private: impl Fn(&Datastore) -> bool) -> StrandedV
         }
     }
     for image in fleet.images_of(EndpointId::SYSTEM) {
-        if image.datastores.is_subset(&private) {
+        if let Some(store) = stranded_on(fleet, image, |id| private.contains(id)) {
             let name =
                 image.references.iter().next().cloned().unwrap_or_else(|| image.id.to_string());
-            add("image", &name, image.meta.endpoint, image.datastores.first().copied());
+            add("image", &name, image.meta.endpoint, Some(store));
         }
     }
     view

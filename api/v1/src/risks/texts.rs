@@ -141,7 +141,8 @@ fn of_cause(fleet: &Fleet, cluster: &str, scope: &Scope, cause: Cause) -> Findin
         Cause::Image => plain(
             "unshared-image",
             "no other host reaches the image",
-            "run `berth endpoint set ENDPOINT --image-store SHARED`, and load the image again",
+            "berth copies the image by itself; if this lasts, free space on the datastores of \
+             the other hosts, and see the leader's log",
         ),
         Cause::FileServer => plain(
             "file-server",

@@ -112,6 +112,8 @@ fn why_left(fleet: &Fleet, incident: &Incident, vm: &ContainerVm) -> String {
         "its cluster is disarmed; run `berth ha arm`"
     } else if !is_ordered && fleet.is_braked(incident.cluster) {
         "its cluster is braked; run `berth ha release-brake`"
+    } else if incident.finding == berth_model::availability::Finding::Suspect {
+        "its host may still be running it"
     } else {
         "it will be fenced once the leader confirms the diagnosis"
     };

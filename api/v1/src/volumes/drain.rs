@@ -28,6 +28,7 @@ use berth_model::{
     VolumeId, VolumePlace, VolumeState, VolumeWork,
 };
 use berth_scheduler::Fleet;
+use berth_scheduler_core::image_copies::stranded_on;
 use deltas::with_most_free_space;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -252,12 +253,13 @@ fn left(
         vm.datastore == Some(datastore) && !matches!(vm.state, VmState::Removing { .. })
     });
     let delta_disks: Vec<_> = vms.map(|vm| deltas::state(fleet, vm)).collect();
-    let only_here = BTreeSet::from([datastore]);
     let images = fleet.images_of(EndpointId::SYSTEM);
-    let images = images.filter(|image| image.datastores == only_here).map(|image| {
-        let id = || format!("sha256:{}", image.id);
-        image.references.first().cloned().unwrap_or_else(id)
-    });
+    let images = images
+        .filter(|image| stranded_on(fleet, image, |id| *id == datastore).is_some())
+        .map(|image| {
+            let id = || format!("sha256:{}", image.id);
+            image.references.first().cloned().unwrap_or_else(id)
+        });
     DrainView {
         volumes: volumes.collect(),
         container_vms: delta_disks.iter().map(|disk| disk.container_vm.clone()).collect(),

@@ -223,8 +223,12 @@ fn next_command(
     now: u64,
 ) -> Option<CommandBody> {
     let number = incident.number;
-    let found = suspect.finding(fleet.availability_policy(incident.cluster), now);
-    let timer = (found == Some(Finding::Unheard)).then_some(Proof::Timer);
+    let policy = fleet.availability_policy(incident.cluster);
+    let found = suspect.finding(policy, now);
+    // A fence without a diagnosis covers only the stateless tasks of services.
+    let are_tasks_due =
+        incident.finding == Finding::Suspect && suspect.is_unheard_for(policy.lease_seconds, now);
+    let timer = (are_tasks_due || found == Some(Finding::Unheard)).then_some(Proof::Timer);
     let confirm = confirmation(fleet, incident, suspect, timer, now);
     let judge = || {
         let (finding, evidence) =
@@ -237,7 +241,7 @@ fn next_command(
         has_changed.then_some(CommandBody::JudgeHost { incident: number, finding, evidence })
     };
     let command = confirm.or_else(judge).or_else(|| {
-        let is_sure = incident.off.is_some() || found == Some(incident.finding);
+        let is_sure = incident.off.is_some() || found == Some(incident.finding) || are_tasks_due;
         is_sure.then(|| fencing(fleet, incident, suspect, now)).flatten()
     })?;
     suspect.may_propose(&command, now, RETRY_MS).then_some(command)

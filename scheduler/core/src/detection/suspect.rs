@@ -119,9 +119,15 @@ impl Suspect {
         } else if has_status(LeaseStatus::Ended) {
             Some(Finding::Dead)
         } else {
-            let sign_of_life = self.renewed.map_or(self.since, |renewed| renewed.max(self.since));
-            has_lasted(sign_of_life, policy.unheard_seconds).then_some(Finding::Unheard)
+            self.is_unheard_for(policy.unheard_seconds, now).then_some(Finding::Unheard)
         }
+    }
+
+    /// Whether no witness can read a lease of the host, and the host has shown no sign of life for this long.
+    pub fn is_unheard_for(&self, seconds: u32, now: u64) -> bool {
+        let sign_of_life = self.renewed.map_or(self.since, |renewed| renewed.max(self.since));
+        now.saturating_sub(sign_of_life) >= u64::from(seconds) * 1000
+            && self.fresh(now).all(|(_, seen)| seen.lease == LeaseStatus::Missing)
     }
 
     pub fn evidence(&self, now: u64) -> Vec<Evidence> {

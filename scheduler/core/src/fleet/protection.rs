@@ -1,4 +1,4 @@
-//! Applies the commands that clear drained hosts, accept risks and record the reports of schedulers.
+//! Applies the commands that clear drained hosts, accept risks, and record image copies and the reports of schedulers.
 
 use super::admit::invalid;
 use super::{ApplyContext, Fleet};
@@ -59,6 +59,8 @@ impl Fleet {
             ProtectionCommand::MoveReservation { id, to } => self.move_reservation(at, id, to),
             ProtectionCommand::AcceptRisk { id, accepted } => self.accept_risk(at, id, accepted),
             ProtectionCommand::Data(command) => self.apply_data(at, command),
+            ProtectionCommand::RecordImageCopy(copy) => self.add_image_copy(at, copy),
+            ProtectionCommand::DropImageCopy(copy) => self.drop_image_copy(at, copy),
             ProtectionCommand::EvictTask { id } => self.evict_task(at, id),
             ProtectionCommand::ReportScheduler { replica, report } => {
                 self.put_scheduler_report(replica, report);

@@ -260,9 +260,9 @@ impl Evacuation<'_> {
     }
 
     fn image(&self, image: &Image) -> Option<EvacuationStep> {
-        let is_stranded = image.datastores.iter().any(|id| self.private.contains(id))
-            && image.datastores.is_subset(&self.private);
-        is_stranded.then(|| match self.datastore_for(image.meta.endpoint, image.size, |_| true) {
+        let stranded =
+            crate::image_copies::stranded_on(self.fleet, image, |id| self.private.contains(id));
+        stranded.map(|_| match self.datastore_for(image.meta.endpoint, image.size, |_| true) {
             Some(to) => EvacuationStep::CopyImage(to),
             None => EvacuationStep::Held(
                 "no other cluster of its endpoint has space for it; add one, or remove the image"

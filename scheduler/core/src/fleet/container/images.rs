@@ -6,11 +6,14 @@
 //!
 //! Does not: store image data or check that it exists. It relies on the node that loaded the image.
 
+use crate::fleet::admit::invalid;
 use crate::fleet::names::check_reference;
 use crate::fleet::{ApplyContext, Fleet, hash};
+use crate::image_copies::COPIES_KEPT;
 use berth_model::change::{Answer, Change};
 use berth_model::command::{NewImage, RemovedImage};
 use berth_model::event::{FleetEventKind, Subject};
+use berth_model::protection::ImageCopy;
 use berth_model::{
     ChangedPart, ContainerVm, DatastoreId, EndpointId, Image, ImageId, Rejection, Timestamp,
     VmState,
@@ -167,10 +170,57 @@ impl Fleet {
         }
     }
 
+    pub(in crate::fleet) fn add_image_copy(&mut self, at: ApplyContext, copy: ImageCopy) -> Answer {
+        let ImageCopy { endpoint, image, datastore } = copy;
+        if !self.datastores.contains_key(&datastore) {
+            return Err(Rejection::NoSuchDatastore(datastore));
+        }
+        if !self.images.contains_key(&(image, endpoint)) {
+            return Err(Rejection::NoSuchImage(image));
+        }
+        self.record_image_copy(at, endpoint, image, datastore);
+        self.note_opportunity(at.index);
+        if self.unknown_files(datastore).is_some() {
+            self.forget_known_files(at);
+        }
+        Ok(Change::ImageRecorded { image })
+    }
+
+    pub(in crate::fleet) fn drop_image_copy(
+        &mut self,
+        at: ApplyContext,
+        copy: ImageCopy,
+    ) -> Answer {
+        self.check_no_roll_call()?;
+        let image = self.visible_image(copy.endpoint, copy.image)?;
+        if self.is_image_needed(&image) || image.datastores.len() <= COPIES_KEPT {
+            let rule = "it must be unused, and keep two other copies";
+            return Err(invalid("image", &image.id.short(), rule));
+        }
+        self.forget_copies_if(at, copy.datastore, |it| ImageCopy::of(it, copy.datastore) == copy);
+        Ok(Change::ImageRecorded { image: image.id })
+    }
+
+    /// Whether a container VM of any endpoint, or a service of the image's endpoint, uses the image.
+    pub(crate) fn is_image_needed(&self, image: &Image) -> bool {
+        self.indexes.image_users.contains_key(&image.id)
+            || self.service_using_image(image.meta.endpoint, image.id).is_some()
+    }
+
     /// Removes a permanently lost datastore from all image records. The caller has checked that
     /// every visible image has another copy.
     pub(in crate::fleet) fn forget_copies(&mut self, at: ApplyContext, datastore: DatastoreId) {
-        let affected = self.images.values().filter(|image| image.datastores.contains(&datastore));
+        self.forget_copies_if(at, datastore, |_| true);
+    }
+
+    pub(in crate::fleet) fn forget_copies_if(
+        &mut self,
+        at: ApplyContext,
+        datastore: DatastoreId,
+        is_gone: impl Fn(&Image) -> bool,
+    ) {
+        let affected =
+            self.images.values().filter(|it| it.datastores.contains(&datastore) && is_gone(it));
         let affected: Vec<Arc<Image>> = affected.cloned().collect();
         for image in affected {
             let mut image = Image::clone(&image);

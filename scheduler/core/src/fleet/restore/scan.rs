@@ -52,9 +52,19 @@ impl Fleet {
         let expected =
             vms.map(|vm| Record::ContainerVm(vm.id)).chain(volumes.map(|it| Record::Volume(it.id)));
         let missing = batches(expected.filter(|record| !present.contains(record)));
+        let copied = self.images.values().filter(|it| it.datastores.len() > 1);
+        let mut images: BTreeSet<_> =
+            copied.filter(|it| it.datastores.contains(&datastore)).map(|it| it.id).collect();
+        for disk in &disks {
+            if let FoundDisk::Image(id) = disk {
+                images.remove(id);
+            }
+        }
+        let images =
+            batches(images).map(|images| RecoveryCommand::ImagesMissing { datastore, images });
         let found = batches(disks).map(|disks| RecoveryCommand::Found { datastore, disks });
         let missing = missing.map(|records| RecoveryCommand::Missing { datastore, records });
-        found.chain(missing).chain([RecoveryCommand::Scanned(datastore)]).collect()
+        found.chain(missing).chain(images).chain([RecoveryCommand::Scanned(datastore)]).collect()
     }
 
     /// Has a datastore scanned again, because a running VM may have brought a disk there since.

@@ -328,3 +328,19 @@ fn volume_with_unreadable_snapshots_follows_its_disk_and_keeps_the_recorded_snap
     let found = cell.fleet.volume(volume_id(1)).unwrap();
     assert_eq!((found.datastore(), &found.snapshots), (Some(store_id(101)), &snapshots));
 }
+
+#[test]
+fn image_copy_that_a_datastore_lacks_is_forgotten_unless_it_is_the_last() {
+    let mut cell = cell();
+    for store in [101, 102] {
+        cell.apply(new_image(&[], store)).unwrap();
+    }
+    restore(&mut cell);
+    let mut scan_for = |store, disks| {
+        scan(&mut cell, store, disks);
+        Vec::from_iter(cell.fleet.image(ENDPOINT, IMAGE).unwrap().datastores.iter().copied())
+    };
+    assert_eq!(scan_for(101, Vec::new()), [100, 102].map(store_id));
+    assert_eq!(scan_for(102, Vec::new()), [store_id(100)]);
+    assert_eq!(scan_for(100, Vec::new()), [store_id(100)]);
+}

@@ -266,3 +266,30 @@ fn task_is_replaced_whether_the_clock_of_the_cell_or_of_its_host_was_ahead() {
         driver.assert_converged();
     }
 }
+
+#[test]
+fn stateless_task_is_replaced_after_one_lease_period_without_evidence_unless_braked() {
+    use crate::detection::{Detector, DetectorAction};
+    for (lost, replaced_at) in [(&[1][..], Some(10_250)), (&[1, 2], None)] {
+        let mut driver = Driver::new(3).deploy(web(3));
+        driver.cell.run_under(1, 1, "");
+        let task =
+            driver.active().into_iter().find(|id| driver.host_of(*id) == host_id(1)).unwrap();
+        for host in lost {
+            driver.cell.silence(*host);
+        }
+        let mut detector = Detector::default();
+        let found = (0..59_000).step_by(250).find(|now| {
+            for action in detector.poll(&driver.cell.fleet, *now, &[], |id| id == host_id(3)) {
+                let DetectorAction::Propose(command) = action else { panic!("{action:?}") };
+                driver.apply(command).unwrap();
+            }
+            driver.vm(task).state.charged().is_none()
+        });
+        assert_eq!((found, driver.cell.state_name(1)), (replaced_at, "running"), "{lost:?}");
+        if found.is_some() {
+            driver.settle();
+            assert_eq!(driver.status().ready, 3);
+        }
+    }
+}

@@ -49,7 +49,11 @@ pub fn restore_older_backup(cell: &mut Cell, backup: &Fleet) -> Result<(), Viola
 fn answer_roll_call(cell: &mut Cell, truth: &Fleet, host: &Host) -> Result<(), Violation> {
     for id in host.facts.datastores.keys().copied() {
         if cell.fleet.needs_scan(id) {
-            for command in cell.fleet.scan_commands(id, disks_on(truth, id)) {
+            let images =
+                cell.fleet.images_of(EndpointId::SYSTEM).filter(|it| it.datastores.contains(&id));
+            let disks =
+                disks_on(truth, id).into_iter().chain(images.map(|it| FoundDisk::Image(it.id)));
+            for command in cell.fleet.scan_commands(id, disks.collect()) {
                 cell.require(EndpointId::SYSTEM, CommandBody::Recovery(Box::new(command)))?;
             }
         }

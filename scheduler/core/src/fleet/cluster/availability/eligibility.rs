@@ -63,7 +63,10 @@ impl Fleet {
             evidence.any(|seen| seen.datastore == *datastore && seen.lease == LeaseStatus::Ended)
         };
         let needs_proof = ha_policy.promise == Promise::ExactlyOne && incident.off.is_none();
+        let is_stateless_task = vm.task().is_some() && ha_policy.promise == Promise::AtLeastOne;
         match incident.finding {
+            // The leader orders this fence only after a lease period without evidence about the host.
+            Finding::Suspect if is_stateless_task && self.has_safeguards() => Ok(0),
             Finding::Suspect | Finding::AgentDown | Finding::Partitioned => {
                 Err(FailoverBlocker::HostLives)
             }

@@ -217,3 +217,15 @@ fn encodings_for_the_data_on_volumes_are_stable() {
         [Setting::Contents(contents.into()), Setting::Restoring((Timestamp(6), source).into())];
     expect!["5f04000110010101010101010101010101010101010101615f040102001001010101010101010101010101010101057661756c7403612f62fd0000008002000000100101010101010101010101010101010100000001036170700264620210020202020202020202020202020202021003030303030303030303030303030303057661756c7403612f62fd0000008002000000100101010101010101010101010101010100000001036170700264625f04020161005f040301016122010101610001022f620401016101052306100101010101010101010101010101010101010161010101610001022f620101630164"].assert_eq(&hex(&encode(&(commands, settings))));
 }
+
+#[test]
+fn encodings_for_image_copies_are_stable() {
+    let datastore = store_id(2);
+    let copy = berth_model::protection::ImageCopy { endpoint: ENDPOINT, image: IMAGE, datastore };
+    let all = (
+        ProtectionCommand::RecordImageCopy(copy),
+        ProtectionCommand::DropImageCopy(copy),
+        RecoveryCommand::ImagesMissing { datastore, images: vec![IMAGE] },
+    );
+    expect![""].assert_eq(&hex(&encode(&all)));
+}
