@@ -32,3 +32,20 @@ fn preload_error_names_bad_archive() {
     std::fs::write(&archive, "not an archive").expect("a file");
     refused(&berth(&up), &format!("--preload {}: ", archive.display()));
 }
+
+#[test]
+fn detached_cell_is_supervised_when_the_command_returns() {
+    let (state, archive) =
+        (tempfile::tempdir().expect("a directory"), Cell::image_archive("busybox"));
+    let at = ["--state", text(state.path())];
+    let up =
+        ["up", "--name", "prd", "--port-base", "32400", "--isolation", "processes", "--detach"];
+    let outcomes = [
+        [&up[..], &SMALL, &at, &["--preload", text(&archive)]].concat(),
+        [&["host", "kill", "h1"][..], &at].concat(),
+        [&["host", "revive", "h1"][..], &at].concat(),
+        [&["down"][..], &at].concat(),
+    ]
+    .map(|arguments| berth(&arguments));
+    assert!(outcomes.iter().all(|outcome| outcome.code == Some(0)), "{outcomes:?}");
+}

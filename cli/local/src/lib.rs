@@ -84,7 +84,7 @@ pub async fn up(
             SignalRequest::LetGo => Err(anyhow::anyhow!("interrupted by `berth down`")),
         },
     };
-    if let Err(error) = started {
+    if let Err(error) = started.and_then(|()| lock.announce(&state)) {
         undo(run, &mut progress).await;
         return Err(error);
     }
@@ -353,7 +353,8 @@ async fn start(
     let CellStartup { cell, members, .. } = run;
     let ready = async {
         api::wait_ready(cell, READY_TIMEOUT, progress).await?;
-        if !arguments.preload.is_empty() {
+        // The command that started the background supervisor has loaded the images.
+        if !arguments.preload.is_empty() && !arguments.own_session {
             progress.begin("images");
             progress.done(preload::load_all(cell, &arguments.preload).await?);
         }
@@ -428,7 +429,7 @@ async fn detach(state: &Path) -> Result<()> {
         .context("cannot start the supervisor")?;
     let supervisor = process_id::ProcessIdentity::of(child.id())?
         .context("the supervisor exited immediately")?;
-    StateLock::handed_to(state, &supervisor, Duration::from_secs(30))
+    StateLock::handed_to(state, &supervisor, READY_TIMEOUT + Duration::from_secs(30))
         .await
         .context("the background supervisor did not take over")?;
     line(&format!(

@@ -13,6 +13,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const LOCK: &str = "up.lock";
+/// Identifies the last `berth up` that finished its start.
+const SUPERVISOR: &str = "up.json";
 
 /// Returns the default state directory: `$XDG_STATE_HOME/berth` or `~/.local/state/berth`.
 pub fn default_directory() -> Result<PathBuf> {
@@ -137,17 +139,22 @@ impl StateLock {
         }
     }
 
-    /// Waits until `successor`, the background supervisor, holds the state directory's lock. Fails
-    /// if `successor` exits first.
+    /// Records that this process has finished starting the cell, and now supervises it.
+    pub(crate) fn announce(&self, state: &Path) -> Result<()> {
+        let own =
+            ProcessIdentity::of(std::process::id())?.context("cannot identify this process")?;
+        own.write(&state.join(SUPERVISOR))
+    }
+
+    /// Waits until `successor`, the background supervisor, supervises the cell. Fails if
+    /// `successor` exits first.
     pub async fn handed_to(
         state: &Path,
         successor: &ProcessIdentity,
         limit: Duration,
     ) -> Result<()> {
         let held = berth_cli_base::clock::wait_until(limit, || async {
-            // Read the holder's identity from the lock file instead of trying the lock: holding the
-            // lock even briefly could make the background supervisor fail to acquire it.
-            match ProcessIdentity::read(&state.join(LOCK)) {
+            match ProcessIdentity::read(&state.join(SUPERVISOR)) {
                 Some(holder) if holder == *successor => Ok(()),
                 Some(_) | None => Err("it has not taken over".to_owned()),
             }
@@ -155,8 +162,8 @@ impl StateLock {
         tokio::select! {
             held = held => held.map_err(|reason| anyhow::anyhow!(reason)),
             ended = ended_within(successor, limit) => {
-                ended?;
-                bail!("it exited immediately; see {}", state.join("log/up.log").display())
+                let fate = if ended? { "exited" } else { "is still starting" };
+                bail!("it {fate}; see {}", state.join("log/up.log").display())
             }
         }
     }
