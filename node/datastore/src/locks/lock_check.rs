@@ -6,7 +6,8 @@
 //! - Locks are declared broken only if the other host's lock repeatedly appears free while the same
 //!   keeper process keeps renewing the lease.
 //! - The retention time is measured only for a host that was seen alive and holding its lock, then
-//!   did not renew for a full lease period, and was being sampled when its lock was released.
+//!   did not renew for a full lease period, and was being sampled when its lock was released. A sample
+//!   may block until then, as on CephFS.
 
 use crate::lease::FRESH;
 use berth_node_base::clock::Millis;
@@ -17,6 +18,9 @@ const UNLOCKED_MAX: u32 = 3;
 /// Largest lease counter increase that one keeper process can plausibly cause between samples. A
 /// larger jump means that a new keeper process wrote the lease.
 pub(super) const RENEWALS_MAX: u64 = 1000;
+/// A sample that blocks for longer has met an outage of the datastore, and measures nothing. CephFS
+/// evicts a dead client after about a minute.
+const BLOCKED_MAX: Millis = 120_000;
 
 /// One observation of another host: a read of its lease, followed by a test of its lock.
 #[derive(Clone, Copy, Debug)]
@@ -45,6 +49,8 @@ pub(super) struct LockCheck {
     last: Option<LockSample>,
     /// Time at which the host's lease was last seen to change.
     renewed: Option<Millis>,
+    /// Time at which the last sample ended that was blocked by the datastore.
+    unblocked: Millis,
     unlocked: u32,
     /// Time at which the other host's file lock was first seen free, if that was after the host's
     /// last lease renewal.
@@ -56,13 +62,18 @@ impl LockCheck {
         // Discard the previous sample of the other host if it is older than one lease period,
         // because the host may have died and restarted unobserved since then.
         let last =
-            self.last.filter(|last| sample.ended.saturating_sub(last.started) <= last.lease_ms);
+            self.last.filter(|last| sample.started.saturating_sub(last.ended) <= last.lease_ms);
+        let took = sample.ended.saturating_sub(sample.started);
+        let last = last.filter(|_| took <= BLOCKED_MAX);
         let renewals = last.map(|last| sample.counter.wrapping_sub(last.counter));
         let Some(last) = last.filter(|_| renewals <= Some(RENEWALS_MAX)) else {
             *self = LockCheck { last: Some(sample), ..LockCheck::default() };
             return None;
         };
         self.last = Some(sample);
+        if took > FRESH {
+            self.unblocked = sample.ended;
+        }
         if renewals != Some(0) {
             (self.renewed, self.freed) = (Some(sample.started), None);
         }
@@ -77,8 +88,9 @@ impl LockCheck {
             let broken = (self.unlocked >= UNLOCKED_MAX).then_some(LockVerdict::Broken);
             return broken.or(last.is_locked.then_some(LockVerdict::Hold));
         }
-        let lost =
-            self.renewed.filter(|then| sample.started.saturating_sub(*then) >= sample.lease_ms)?;
+        // A live host could not renew its lease either while the datastore was blocked.
+        let is_silent = |since: Millis| sample.started.saturating_sub(since) >= sample.lease_ms;
+        let lost = self.renewed.filter(|then| is_silent(self.unblocked.max(*then)))?;
         let seconds = self.freed.take()?.saturating_sub(lost).saturating_add(500) / 1000;
         Some(LockVerdict::Retained { seconds: u32::try_from(seconds).unwrap_or(u32::MAX) })
     }
@@ -95,14 +107,21 @@ mod tests {
     use super::*;
 
     /// Feeds one sample per character and second, with a 4 s lease: `r` renewed, `s` not renewed,
-    /// `n` renewed by a new keeper, `.` no sample. Upper case means locked. Returns all verdicts
-    /// except `Hold`.
+    /// `n` renewed by a new keeper, `.` no sample, `-` the next sample is blocked. Upper case means
+    /// locked. Returns all verdicts except `Hold`.
     fn check(samples: &str) -> Vec<LockVerdict> {
         let (mut lock_check, mut counter, mut verdicts) = (LockCheck::default(), 0, Vec::new());
+        let mut blocked_since = None;
         for (second, symbol) in (0..).zip(samples.chars()).filter(|(_, symbol)| *symbol != '.') {
+            let ended = second * 1000;
+            if symbol == '-' {
+                blocked_since.get_or_insert(ended);
+                continue;
+            }
             counter += u64::from("Rr".contains(symbol)) + u64::from(symbol == 'n') * 1_000_000;
-            let (started, is_locked) = (second * 1000, symbol.is_uppercase());
-            let sample = LockSample { started, ended: started, counter, lease_ms: 4000, is_locked };
+            let (started, is_locked) =
+                (blocked_since.take().unwrap_or(ended), symbol.is_uppercase());
+            let sample = LockSample { started, ended, counter, lease_ms: 4000, is_locked };
             verdicts.extend(
                 lock_check.add_sample(sample).filter(|verdict| *verdict != LockVerdict::Hold),
             );
@@ -122,6 +141,15 @@ mod tests {
         for samples in ["RRRssRRR", "RRRSSSSSSRR", "SSSSSSssssss", "RRRS.....sssssss", "RRRnnnnn"] {
             assert_eq!(check(samples), [], "{samples}");
         }
+    }
+
+    #[test]
+    fn lock_retention_includes_the_time_for_which_a_dead_host_blocks_the_probe() {
+        assert_eq!(check("RRR---------sssss"), [LockVerdict::Retained { seconds: 10 }]);
+        assert_eq!(check("RRR---------rssss"), [LockVerdict::Retained { seconds: 9 }]);
+        // In an outage of the datastore, the host is alive.
+        assert_eq!(check("RRR---------sssRRR"), []);
+        assert_eq!(check(&format!("RRR{}ssssss", "-".repeat(200))), []);
     }
 
     #[test]

@@ -154,8 +154,10 @@ impl Prober {
     }
 
     fn round(&mut self, clock: impl Fn() -> u64) {
+        // Any access can block on a dead host, so each sample counts from the start of the round.
+        let started = clock();
         let tested = Datastore::find(&self.options).map_err(io::Error::other);
-        if let Err(error) = tested.and_then(|datastore| self.test(&datastore, clock)) {
+        if let Err(error) = tested.and_then(|datastore| self.test(&datastore, started, clock)) {
             // Log at debug level only, because `Registrar`, which probes the datastores, already
             // logs their errors.
             tracing::debug!(datastore = self.options.name, %error, "cannot test file locks");
@@ -163,7 +165,12 @@ impl Prober {
         }
     }
 
-    fn test(&mut self, datastore: &Datastore, clock: impl Fn() -> u64) -> io::Result<()> {
+    fn test(
+        &mut self,
+        datastore: &Datastore,
+        started: u64,
+        clock: impl Fn() -> u64,
+    ) -> io::Result<()> {
         if self.others.0.is_empty() || clock() >= self.others.1 + LISTING_MS {
             self.others = (following(datastore, self.host)?, clock());
             self.copies.retain(|host, _| self.others.0.contains(host));
@@ -171,8 +178,7 @@ impl Prober {
         }
         let mut before = std::mem::take(&mut self.checks);
         for other in self.others.0.clone() {
-            let started = clock();
-            let Some(lease) = self.read_lease(datastore, other, started)? else { continue };
+            let Some(lease) = self.read_lease(datastore, other, clock())? else { continue };
             let is_locked = is_locked(&lock_path(datastore, other))?;
             self.metrics.locks_tested.inc();
             let (counter, lease_ms) = (lease.counter, lease.lease_ms);

@@ -15,15 +15,24 @@ use std::io;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
 use std::path::Path;
 
-/// The `statfs` types of NFS, CephFS, FUSE, SMB 1 and 2, and Lustre.
-const REMOTE_TYPES: [i64; 6] =
-    [0x6969, 0x00c3_6400, 0x6573_5546, 0xff53_4d42, 0xfe53_4d42, 0x0bd0_0bd0];
+/// The `statfs` types of ext4, XFS, Btrfs, ZFS, F2FS, bcachefs, tmpfs and overlayfs.
+const LOCAL_TYPES: [i64; 8] = [
+    0xef53,
+    0x5846_5342,
+    0x9123_683e,
+    0x2fc1_2fc1,
+    0xf2f5_2010,
+    0xca45_1a4e,
+    0x0102_1994,
+    0x794c_7630,
+];
 const GROUP_READ_WRITE: u32 = 0o060;
 
-/// Whether a server answers for `path`. It has its own permission checks and can revoke open files, and
-/// small writes are slow. Blocking.
+/// Whether a server may answer for `path`. It has its own permission checks and can revoke open files, and
+/// small writes are slow. A revocation cannot be probed, and the precautions are harmless, so every file
+/// system counts unless it is known to be local. Blocking.
 pub fn is_remote(path: &Path) -> bool {
-    statfs(path).is_ok_and(|stats| REMOTE_TYPES.contains(&stats.f_type))
+    statfs(path).is_ok_and(|stats| !LOCAL_TYPES.contains(&stats.f_type))
 }
 
 /// Gives a jailed QEMU write access to the disk at `path`, if the disk is remote. Blocking.
@@ -111,6 +120,11 @@ mod tests {
         assert_eq!(access(), before);
         let after = give_to_group(disk.as_file()).map(|()| access()).ok();
         assert_eq!(after, geteuid().is_root().then_some((before.0, GROUP, 0o660)));
+    }
+
+    #[test]
+    fn unknown_file_system_counts_as_remote() {
+        assert_eq!(["/proc", "/dev/shm"].map(|path| is_remote(Path::new(path))), [true, false]);
     }
 
     #[test]
