@@ -1,5 +1,6 @@
 //! Stateless containers survive a stalled datastore, and the loss of a host in a cell with only local disks.
 
+use std::process::Command;
 use std::time::Duration;
 
 use berth_tests::cell::{Cell, fetch};
@@ -100,12 +101,10 @@ fn container_that_prints_answers_during_a_stall_and_keeps_all_output() {
         wait::until(TIMEOUT, "the server answers", || {
             fetch(&format!("http://127.0.0.1:{PORT}/run"))
         });
-        assert_eq!(
-            fetch(&format!("http://127.0.0.1:{PORT}/cgi-bin/print?{kib}"))
-                .as_deref()
-                .map(str::trim),
-            Ok("ok")
-        );
+        let url = format!("http://127.0.0.1:{PORT}/cgi-bin/print?{kib}");
+        let answer = Command::new("curl").args(["-sS", "--max-time", "120", &url]).output();
+        let answer = answer.expect("`curl` is on PATH");
+        assert_eq!(answer.stdout, b"ok\n", "{answer:?}");
         let line = String::from_iter((1..=377).map(|n| n.to_string()));
         expected.extend([kib.to_string()].into_iter().chain(vec![line; kib]));
     };
@@ -121,7 +120,7 @@ fn container_that_prints_answers_during_a_stall_and_keeps_all_output() {
     cell.kill_up();
     cell.kill_processes(&["node", "keeper"]);
     print(1024);
-    cell.kill_all_processes();
+    cell.kill_processes(&["scheduler", "switch"]);
     cell.start();
 
     claim("more output than the buffer holds passes through it, before and after a migration");

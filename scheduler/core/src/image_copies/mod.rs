@@ -265,7 +265,7 @@ impl<'a> CopyPlan<'a> {
         ids.filter_map(|id| self.fleet.datastore(id))
     }
 
-    /// Returns the host's datastore for a new copy: the one that most hosts reach.
+    /// Returns the host's most widely shared datastore that suits a new copy.
     fn target(&self, host: &Host, image: &Image) -> Option<&'a Datastore> {
         let stores = host.facts.datastores.keys().filter_map(|id| self.fleet.datastore(*id));
         let suits = |it: &&Datastore| {

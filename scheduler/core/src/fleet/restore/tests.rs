@@ -332,7 +332,7 @@ fn volume_with_unreadable_snapshots_follows_its_disk_and_keeps_the_recorded_snap
 #[test]
 fn image_copy_that_a_datastore_lacks_is_forgotten_unless_it_is_the_last() {
     let mut cell = cell();
-    for store in [101, 102] {
+    for store in [101, 102, 103] {
         cell.apply(new_image(&[], store)).unwrap();
     }
     restore(&mut cell);
@@ -340,7 +340,8 @@ fn image_copy_that_a_datastore_lacks_is_forgotten_unless_it_is_the_last() {
         scan(&mut cell, store, disks);
         Vec::from_iter(cell.fleet.image(ENDPOINT, IMAGE).unwrap().datastores.iter().copied())
     };
-    assert_eq!(scan_for(101, Vec::new()), [100, 102].map(store_id));
-    assert_eq!(scan_for(102, Vec::new()), [store_id(100)]);
+    assert_eq!(scan_for(101, Vec::new()), [100, 102, 103].map(store_id));
+    assert_eq!(scan_for(102, Vec::new()), [100, 103].map(store_id));
+    assert_eq!(scan_for(103, Vec::new()), [store_id(100)]);
     assert_eq!(scan_for(100, Vec::new()), [store_id(100)]);
 }

@@ -26,6 +26,7 @@ use berth_model::command::{
 use berth_model::container::StopOrder;
 use berth_model::endpoint::{EndpointDefaults, Quota};
 use berth_model::placement::rule::{HostSelector, Term};
+use berth_model::protection::{ImageCopy, ProtectionCommand};
 use berth_model::report::Fact;
 use berth_model::{
     Access, Admission, Bytes, ContainerSpec, Demand, DiskDemand, EndpointId, Epoch, Explanation,
@@ -102,7 +103,19 @@ fn host_commands() -> impl Strategy<Value = CommandBody> {
             1 => host().prop_map(|n| CommandBody::RemoveHost { host: host_id(n) }),
             2 => store().prop_map(|n| new_image(&["busybox:latest"], n)),
             1 => image_change(),
+            1 => image_copy(),
         ]
+}
+
+fn image_copy() -> impl Strategy<Value = CommandBody> {
+    (store(), any::<bool>()).prop_map(|(n, is_new)| {
+        let copy = ImageCopy { endpoint: ENDPOINT, image: IMAGE, datastore: store_id(n) };
+        CommandBody::Protection(Box::new(if is_new {
+            ProtectionCommand::RecordImageCopy(copy)
+        } else {
+            ProtectionCommand::DropImageCopy(copy)
+        }))
+    })
 }
 
 fn image_change() -> impl Strategy<Value = CommandBody> {
