@@ -1,10 +1,10 @@
 #!/bin/sh
-# Builds the lab host: Debian 13 with systemd, an NFS server and the package's dependencies, but no berth.
+# Builds the lab host: Debian 13 with systemd, an NFS server, Ceph's client and the package's dependencies, but no berth.
 # usage: image.sh DIRECTORY     writes root.ext4, vmlinuz, initrd.img and a `qemu` wrapper to DIRECTORY
 set -eu
 out=$1
 root=$out/tree
-host=systemd,systemd-sysv,udev,dbus,kmod,linux-image-amd64,tiny-initramfs,procps,nfs-kernel-server,curl,jq
+host=systemd,systemd-sysv,udev,dbus,kmod,linux-image-amd64,tiny-initramfs,procps,nfs-kernel-server,ceph-common,curl,jq
 dependencies=qemu-system-x86,qemu-utils,e2fsprogs,iproute2,xz-utils,ca-certificates,docker-cli,nfs-common,nftables
 mmdebstrap --variant=apt --include="$host,$dependencies" --dpkgopt=force-unsafe-io \
     --dpkgopt='path-exclude=/usr/share/doc/*' --dpkgopt='path-exclude=/usr/share/locale/*' trixie "$root"

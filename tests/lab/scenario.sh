@@ -65,7 +65,7 @@ assert_vhost() {
     await 300 serves_http
 }
 
-install() {
+mount_nfs() {
     step 'set up an NFS 4.2 datastore as described in docs/hosts.md'
     mkdir -p /srv/shared /mnt/shared
     echo '/srv/shared 192.0.2.0/24(rw,sync,no_root_squash,no_subtree_check)' > /etc/exports
@@ -74,7 +74,24 @@ install() {
     systemctl daemon-reload
     systemctl restart nfs-server
     systemctl start mnt-shared.mount
+}
 
+mount_cephfs() {
+    step 'mount CephFS as described in docs/cephfs.md, with one client for each host'
+    ip address add 198.51.100.2/24 dev eth0
+    ip link set eth0 up
+    cp /lab/ceph/* /etc/ceph
+    mkdir -p /mnt/shared /mnt/h2
+    echo '198.51.100.1:/ /mnt/shared ceph name=h1,fs=berth,recover_session=clean,_netdev,x-systemd.automount 0 0' >> /etc/fstab
+    systemctl daemon-reload
+    systemctl start mnt-shared.automount
+    ls /mnt/shared
+    mount -t ceph 198.51.100.1:/ /mnt/h2 -o name=h2,fs=berth,recover_session=clean
+    uname -r
+    ceph --version
+}
+
+install() {
     step 'apt install, berth init'
     apt-get install -qy /media/berth.deb
     [ -s /usr/share/man/man1/berth-init.1.gz ]
@@ -96,7 +113,7 @@ install() {
     grep 'watchdog.*IPMI' /tmp/doctor
     docker load -i /media/busybox.tar
 
-    step 'a container is a clone, under KVM, jailed, and writes its disk and a volume on NFS'
+    step 'a container is a clone, under KVM, jailed, and writes its disk and a volume on the datastore'
     await 900 metric '^berth_node_spare_machines(\{.*\})? 1'
     run_app
     journalctl -u berth-node | grep -c 'VM started as a clone'
@@ -159,6 +176,19 @@ nfs_outage() {
     berth incident list | grep 'datastore-lost.* 1 / 1'
 }
 
+ceph_eviction() {
+    step 'after its client is evicted, the container is restarted with its synced data'
+    local before
+    before=$(started)
+    docker exec app sh -c 'echo kept > /data/kept && sync'
+    docker exec -d app sh -c 'while sleep 1; do dd if=/dev/zero of=/data/g bs=4k count=1 conv=fsync; done'
+    ceph tell mds.berth:0 client evict auth_name=h1
+    await 900 has_restarted "$before"
+    await 300 can_write
+    assert_equal "$(docker exec app cat /data/kept)" kept
+    berth incident list | grep 'datastore-lost.* 1 / 1'
+}
+
 reboot_host() {
     step 'a reboot stops the container gracefully'
     started > $STATE/started
@@ -173,7 +203,7 @@ after_reboot() {
     assert_jailed "$(qemu)"
 }
 
-migrate() {
+migrate() { # MOUNT_OF_THE_SECOND_NODE
     step 'a second node joins, and the container migrates live under KVM'
     # Only one node in a network namespace can use the driver `kernel`.
     ip netns add h2
@@ -181,7 +211,7 @@ migrate() {
     ip route add 192.0.2.2 dev h2 src 192.0.2.1
     ip -n h2 -batch - <<< $'link set lo up\nlink set cell up\naddress add 192.0.2.2/24 dev cell'
     nsenter --net=/run/netns/h2 berth join cell.example --token "$(berth token create h2 --join node)" --name h2 --root /h2 --port-base 7200 \
-        --datastore shared=/mnt/shared --set clones.enabled=false --set accelerator=kvm \
+        --datastore "shared=$1" --set clones.enabled=false --set accelerator=kvm \
         --set deadlines.boot_seconds=600 --set network_driver=kernel --no-start
     for role in node switch keeper; do
         systemd-run -q -u h2-$role --slice berth.slice -p KillMode=process -p NetworkNamespacePath=/run/netns/h2 -p PrivateMounts=no \
@@ -225,12 +255,13 @@ use_i6300esb() {
 }
 
 mkdir -p $STATE
-phase=$(cat $STATE/phase 2> /dev/null || echo first)
+phase=$(cat $STATE/phase 2> /dev/null || if [ -d /lab/ceph ]; then echo ceph; else echo first; fi)
 # An unexpected reset fails the scenario at the next boot. Steps that expect a reboot overwrite this phase.
 next_boot unexpected
 case $phase in
-first) install; restart_services; nfs_outage; reboot_host ;;
-rebooted) after_reboot; migrate; hang_keeper reset ;;
+ceph) mount_cephfs; install; migrate /mnt/h2; ceph_eviction; step 'all checks passed'; finish 0 ;;
+first) mount_nfs; install; restart_services; nfs_outage; reboot_host ;;
+rebooted) after_reboot; migrate /mnt/shared; hang_keeper reset ;;
 reset) after_reset; use_i6300esb; hang_keeper reset-again ;;
 reset-again) step 'all checks passed'; finish 0 ;;
 *) echo 'FAILED: the host was reset'; finish 1 ;;

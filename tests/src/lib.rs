@@ -3,6 +3,7 @@
 
 mod abandoned;
 pub mod cell;
+pub mod ceph;
 pub mod claims;
 pub mod command_line;
 pub mod cut;

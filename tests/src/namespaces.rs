@@ -28,7 +28,8 @@ pub fn ran_as_root() -> bool {
     let mut sudo = Command::new("sudo");
     sudo.args(["-n", "env"]);
     for (name, value) in std::env::vars() {
-        if name.starts_with("BERTH_") || ["PATH", "NFS_GANESHA", "DOCKER_COMPOSE"].contains(&&*name)
+        if name.starts_with("BERTH_")
+            || ["PATH", "NFS_GANESHA", "CEPH_PREFIX", "DOCKER_COMPOSE"].contains(&&*name)
         {
             sudo.arg(format!("{name}={value}"));
         }

@@ -8,6 +8,7 @@ mod accidents;
 mod availability;
 mod bench;
 mod builds;
+mod cephfs;
 mod chaos;
 mod command_line;
 mod compose;

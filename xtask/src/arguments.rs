@@ -25,7 +25,7 @@ commands:
   test FILTERS             run the tests whose names contain one of FILTERS
   test --quick             run the tests that need no root, browser, guest or installed package
   test --full              run every test
-  test --share N           run share N, 1 to 12, of what --full adds; `commit` chooses one from the
+  test --share N           run share N, 1 to 13, of what --full adds; `commit` chooses one from the
                            hash of HEAD
   test --long [FILTERS]    run every test with higher counts and durations; takes hours, in the
                            parts listed below
@@ -47,8 +47,8 @@ commands:
   suites --data DIR        run the external data sets in DIR (CONTRIBUTING.md); needs no endpoint
   package [--dev]          build the Debian package and the tarball, and print their paths; --dev
                            packages the slower development build, in a third of the time
-  lab [--dev]              install the package on a Debian 13 VM with systemd, NFS, a watchdog and
-                           nested KVM, and test it there; needs root
+  lab [--dev] [--ceph]     install the package on a Debian 13 VM with systemd, NFS, a watchdog and
+                           nested KVM, and test it there; --ceph uses CephFS instead; needs root
   images                   build the images busybox, hello-world, debian, redis, nginx, postgres,
                            python, openjdk and fio, and print their directory
   assets [--refresh]       prepare the guest kernel and initramfs, and print their directory;
@@ -80,7 +80,7 @@ pub enum Command {
     Assets { install: bool, refresh: bool },
     Images { install: bool },
     Package { install: bool, dev: bool },
-    Lab { install: bool, dev: bool },
+    Lab { install: bool, dev: bool, ceph: bool },
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -152,8 +152,11 @@ impl Command {
             }
             Some("package") => flags(rest, &[NO_INSTALL, "--dev"])
                 .map(|on| Command::Package { install: !on[0], dev: on[1] }),
-            Some("lab") => flags(rest, &[NO_INSTALL, "--dev"])
-                .map(|on| Command::Lab { install: !on[0], dev: on[1] }),
+            Some("lab") => flags(rest, &[NO_INSTALL, "--dev", "--ceph"]).map(|on| Command::Lab {
+                install: !on[0],
+                dev: on[1],
+                ceph: on[2],
+            }),
             Some("env") => flags(rest, &[NO_INSTALL]).map(|on| Command::Env { install: !on[0] }),
             Some("assets") => flags(rest, &[NO_INSTALL, "--refresh"])
                 .map(|on| Command::Assets { install: !on[0], refresh: on[1] }),
@@ -301,7 +304,7 @@ mod tests {
     fn share_option_must_be_in_range_and_conflicts_with_full_and_filters() {
         let options = TestOptions { length: Length::Share(5), ..TestOptions::default() };
         assert_eq!(parse("test --share 5").unwrap(), Command::Test { install: true, options });
-        for invalid in ["", "0", "13", "one", "1 --share 2", "1 --full", "1 redis"] {
+        for invalid in ["", "0", "14", "one", "1 --share 2", "1 --full", "1 redis"] {
             assert!(parse(&format!("test --share {invalid}")).is_err(), "{invalid}");
         }
     }

@@ -2,7 +2,7 @@
 //! there.
 //!
 //! TCG emulates AMD's virtualisation extensions, so the lab host has KVM on any hardware. The lab
-//! host has no network card. The scenario reboots it and triggers its watchdog, so it is booted
+//! host has no network card, except for a link to the Ceph cluster of `--ceph`. The scenario reboots it and triggers its watchdog, so it is booted
 //! repeatedly until the scenario writes a status file. The lab tests correctness, not performance.
 
 use std::fs;
@@ -23,7 +23,7 @@ use crate::{images, package, tools};
 const BOOTS: usize = 4;
 const BOOT_TIMEOUT_SECONDS: &str = "3600";
 
-pub fn run(install: bool, dev: bool) -> Result<()> {
+pub fn run(install: bool, dev: bool, ceph: bool) -> Result<()> {
     ensure!(is_root(), "building the lab image needs root; run this with sudo");
     let (mut steps, apt) = (Steps::new(), Apt::new(install));
     let (workspace, cache) = (Workspace::find()?, Cache::open()?);
@@ -57,8 +57,9 @@ pub fn run(install: bool, dev: bool) -> Result<()> {
             overlay.args(["create", "-q", "-f", "qcow2", "-F", "raw", "-b"]);
             succeed(overlay.arg(image.join("root.ext4")).arg(work.join("root.qcow2")))?;
             let status = share.join("status");
+            let ceph = ceph.then(|| crate::ceph::prepare(&cache, &apt)).transpose()?;
             for _ in (0..BOOTS).take_while(|_| !status.exists()) {
-                boot(&image, &work)?;
+                boot(&image, &work, &scripts, ceph.as_deref())?;
             }
             let status = fs::read_to_string(&status).context("the scenario did not finish")?;
             ensure!(status.trim() == "0", "the scenario failed");
@@ -69,8 +70,8 @@ pub fn run(install: bool, dev: bool) -> Result<()> {
 }
 
 /// Runs the lab VM until it powers off or resets. The test scenario's output is on the VM's second
-/// serial port.
-fn boot(image: &Path, work: &Path) -> Result<()> {
+/// serial port. `ceph` is the directory of Ceph's packages.
+fn boot(image: &Path, work: &Path, scripts: &Path, ceph: Option<&Path>) -> Result<()> {
     let machine = "-nodefaults -no-reboot -display none -nic none -machine q35,sata=off,smbus=off \
         -accel tcg,tb-size=1024 -cpu EPYC,+svm,+npt -smp 1 -m 4096 \
         -drive file=root.qcow2,if=virtio,cache=unsafe \
@@ -82,11 +83,17 @@ fn boot(image: &Path, work: &Path) -> Result<()> {
     // Raise QEMU's priority: leases and watchdogs in the lab VM expire in real time, so other work
     // on this machine must not starve it.
     let mut qemu = command("nice");
-    qemu.args(["-n", "-15", "timeout", "--foreground", BOOT_TIMEOUT_SECONDS]);
+    qemu.args(["-n", "-15"]);
+    if let Some(packages) = ceph {
+        qemu.args(["unshare", "--net", "--mount", "bash"]).arg(scripts.join("with-ceph.sh"));
+        qemu.env(crate::ceph::VARIABLE, packages);
+    }
+    qemu.args(["timeout", "--foreground", BOOT_TIMEOUT_SECONDS]);
     qemu.arg(image.join("qemu")).args(machine.split_whitespace());
     qemu.arg("-kernel").arg(image.join("vmlinuz")).arg("-initrd").arg(image.join("initrd.img"));
     qemu.arg("-append").arg(
-        "root=/dev/vda rootfstype=ext4 rw console=ttyS0 mitigations=off panic=-1 cryptomgr.notests",
+        "root=/dev/vda rootfstype=ext4 rw console=ttyS0 mitigations=off panic=-1 cryptomgr.notests \
+         net.ifnames=0",
     );
     let mut child = qemu.current_dir(work).stdin(Stdio::null()).stderr(Stdio::piped()).spawn()?;
     // Show stderr only on failure, because QEMU warns about every CPU feature that TCG lacks.

@@ -14,6 +14,7 @@ mod bench_etcd;
 #[cfg(test)]
 mod build_cache_tests;
 mod cargo;
+mod ceph;
 mod compose;
 mod conda;
 mod console;
@@ -81,7 +82,7 @@ fn run(command: Command) -> Result<()> {
         Command::Package { install, dev } => {
             package::build(install, dev)?.iter().for_each(|file| println!("{}", file.display()));
         }
-        Command::Lab { install, dev } => lab::run(install, dev)?,
+        Command::Lab { install, dev, ceph } => lab::run(install, dev, ceph)?,
         Command::Images { install } => {
             let apt = Apt::new(install);
             apt.ensure(&tools::to_make_images())?;

@@ -5,8 +5,8 @@
 //!
 //! Tests get `BERTH_BIN` (the binary), `BERTH_FUZZ` (seconds for each parser) and `BERTH_TEMPLATES`
 //! (the directory in which cells share VM templates). With `--long` they also get `BERTH_LONG=1`.
-//! Single tests get `BERTH_PREVIOUS` (the previous release), `SEAWEEDFS` (an S3 server) and
-//! `SCHEMATHESIS`.
+//! Single tests get `BERTH_PREVIOUS` (the previous release), `SEAWEEDFS` (an S3 server),
+//! `CEPH_PREFIX` (Ceph's packages) and `SCHEMATHESIS`.
 
 pub mod budget;
 mod fixtures;
@@ -30,7 +30,7 @@ use crate::python;
 use crate::release;
 use crate::seaweedfs;
 use crate::steps::{Steps, print_progress};
-use crate::{console, package, tools};
+use crate::{ceph, console, package, tools};
 use parts::{Part, Work};
 use runs::{Runner, Tests};
 
@@ -201,6 +201,10 @@ fn run(
             }
             if selected.iter().any(|test| test.contains(crate::terraform::TEST)) {
                 environment.extend(crate::terraform::prepare(&Cache::open()?)?);
+            }
+            if selected.iter().any(|test| test.contains(ceph::TEST)) {
+                let packages = ceph::prepare(&Cache::open()?, &Apt::new(install))?;
+                environment.push((ceph::VARIABLE.to_owned(), packages.into()));
             }
             if selected.iter().any(|test| test.contains(shares::TRAEFIK)) {
                 let program =

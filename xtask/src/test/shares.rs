@@ -24,7 +24,7 @@ pub struct Share {
     pub required_by: &'static str,
 }
 
-pub static SHARES: [Share; 12] = [
+pub static SHARES: [Share; 13] = [
     Share {
         name: "storage",
         minutes: 25,
@@ -114,6 +114,13 @@ pub static SHARES: [Share; 12] = [
         covers: "cli/src/setup/ cli/src/daemon/ auth/ pki/ clock signing join notation/",
         required_by: "",
     },
+    Share {
+        name: "Ceph",
+        minutes: 10,
+        parts: &[tests("Ceph", "", Tests::Listed(CEPH))],
+        covers: "ceph keeper node/datastore/ network_fs",
+        required_by: "",
+    },
 ];
 
 const STORAGE: &[&str] = &[
@@ -165,6 +172,8 @@ pub const INTERFACES: &[&str] =
 
 const INSTALLED: &[&str] = &["installed::", "random_user::installed::", crate::terraform::TEST];
 
+const CEPH: &[&str] = &[crate::ceph::TEST];
+
 const SERVICES: &[&str] = &["services::"];
 pub const TRAEFIK: &str = "services::traefik::";
 
@@ -187,7 +196,8 @@ pub const ON_QEMU_10: &[&str] =
 
 /// The tests of all shards, in the entry format of [`Tests::Listed`].
 pub fn listed() -> Vec<&'static str> {
-    [STORAGE, FLEET, WORKLOADS, INTERFACES, SERVICES, ENGINES, RECOVERY, API, INSTALLED].concat()
+    [STORAGE, FLEET, WORKLOADS, INTERFACES, SERVICES, ENGINES, RECOVERY, API, INSTALLED, CEPH]
+        .concat()
 }
 
 /// Picks a test shard from the commit hash of `HEAD`, and returns its number, counted from 1.
