@@ -183,7 +183,7 @@ async fn format(
     // background. Reserve no blocks for root, because containers usually run as root anyway.
     // Each flex group has its own bitmaps. With the default of 16 block groups in each, those of an
     // empty terabyte are in 512 places, which every full backup reads.
-    let flex_group = if size >= Bytes::gib(128) { "256" } else { "16" };
+    let flex_group = if size >= Bytes::gib(128) { "1024" } else { "16" };
     let arguments = [
         "-q",
         "-F",
