@@ -74,6 +74,8 @@ mgr data = $dir/data/\$name
 [mds]
 public addr = $1
 mds data = $dir/data/\$name
+# The command tell is answered by the thread of this socket.
+admin socket = $dir/run/\$name.asok
 [osd]
 public addr = $1
 cluster addr = $1

@@ -6,6 +6,7 @@ use std::time::Duration;
 use berth_tests::cell::{Cell, fetch};
 use berth_tests::claims::{Claims, claim};
 use berth_tests::command_line::{self, host_of};
+use berth_tests::docker::Docker;
 use berth_tests::hosts::Host;
 use berth_tests::namespaces::ran_as_root;
 use berth_tests::tmpfs::Stallable;
@@ -23,23 +24,7 @@ fn stateless_task_returns_twice_in_a_cell_with_only_local_disks() {
     let arguments = ["--hosts", "4", "--replicas", "1", "--hypervisor", "simulated"];
     let mut cell = Cell::up_with("nn", 27700, &arguments);
     cell.kill_up();
-    let (docker, shared) = (cell.docker(1), cell.datastore("shared"));
-    std::fs::rename(&shared, shared.with_extension("away")).expect("a datastore is a folder");
-    wait::until(TIMEOUT, "no host reaches a shared datastore", || {
-        let view = command_line::json(&cell, 1, &["get", "datastore", "shared"]);
-        if view["hosts"][0].is_null() { Ok(()) } else { Err(view.to_string()) }
-    });
-    docker.load(&["busybox"]);
-    docker.ok(&["swarm", "init"]);
-    docker.ok(&[
-        "service",
-        "create",
-        "-d",
-        "--no-resolve-image",
-        "--name=web",
-        "busybox",
-        "forever",
-    ]);
+    let docker = start_service_without_shared_datastore(&cell);
     let await_task = |not_on: &str| {
         wait::until(TIMEOUT, "the task runs on a live host", || {
             let task = docker.ok(&["ps", "-q", "--filter", "status=running"]);
@@ -50,11 +35,7 @@ fn stateless_task_returns_twice_in_a_cell_with_only_local_disks() {
     let mut host = await_task("");
     for (round, copies) in [(1, 3), (2, 4)] {
         claim("three live hosts get the image");
-        wait::until(TIMEOUT, "the image is copied", || {
-            let images = command_line::json(&cell, 1, &["get", "images"]);
-            let count = images[0]["datastores"].as_array().map_or(0, Vec::len);
-            if count == copies { Ok(()) } else { Err(images.to_string()) }
-        });
+        await_copies(&cell, copies);
 
         claim("the task restarts elsewhere before its host is diagnosed as unheard");
         let victim = Host::all(&cell).into_iter().find(|it| it.name == host).expect("a host");
@@ -72,6 +53,61 @@ fn stateless_task_returns_twice_in_a_cell_with_only_local_disks() {
             .find(|it| it["what"] == "decided" || it.to_string().contains("unheard"));
         assert_eq!(first.map(|it| &it["what"]), Some(&"decided".into()), "{incident}");
     }
+}
+
+#[test]
+fn image_copy_that_is_lost_while_its_host_is_off_is_made_again() {
+    let arguments = ["--replicas", "1", "--hypervisor", "simulated"];
+    let cell = Cell::up_with("nl", 32_500, &arguments);
+    let docker = start_service_without_shared_datastore(&cell);
+    await_copies(&cell, 3);
+    let home = host_of(&cell, &docker.ok(&["ps", "-q"]));
+    let host = if home == "h1" { "h2" } else { "h1" };
+    let state = cell.state.path().to_string_lossy();
+    let images = cell.datastore(&format!("{host}-local")).join("images");
+    let count = || std::fs::read_dir(&images).expect("a directory").count();
+    let before = count();
+    command_line::ok(&cell, 1, &["host", "kill", host, "--state", &state]);
+    std::fs::remove_dir_all(&images).and_then(|()| std::fs::create_dir(&images)).expect("files");
+    wait::until(TIMEOUT, "the host is missed", || {
+        let view = command_line::json(&cell, 1, &["get", "host", host]);
+        if view["state"] == "connected" { Err(view.to_string()) } else { Ok(()) }
+    });
+    command_line::ok(&cell, 1, &["host", "revive", host, "--state", &state]);
+    wait::until(TIMEOUT, "the files are back", || match count() {
+        now if now == before => Ok(()),
+        now => Err(format!("{now} of {before} entries")),
+    });
+    await_copies(&cell, 3);
+}
+
+fn start_service_without_shared_datastore(cell: &Cell) -> Docker {
+    let (docker, shared) = (cell.docker(1), cell.datastore("shared"));
+    std::fs::rename(&shared, shared.with_extension("away")).expect("a datastore is a folder");
+    wait::until(TIMEOUT, "no host reaches a shared datastore", || {
+        let view = command_line::json(cell, 1, &["get", "datastore", "shared"]);
+        if view["hosts"][0].is_null() { Ok(()) } else { Err(view.to_string()) }
+    });
+    docker.load(&["busybox"]);
+    docker.ok(&["swarm", "init"]);
+    docker.ok(&[
+        "service",
+        "create",
+        "-q",
+        "--no-resolve-image",
+        "--name=web",
+        "busybox",
+        "forever",
+    ]);
+    docker
+}
+
+fn await_copies(cell: &Cell, copies: usize) {
+    wait::until(TIMEOUT, "the image is copied", || {
+        let images = command_line::json(cell, 1, &["get", "images"]);
+        let count = images[0]["datastores"].as_array().map_or(0, Vec::len);
+        if count == copies { Ok(()) } else { Err(images.to_string()) }
+    });
 }
 
 #[test]

@@ -31,6 +31,16 @@ pub fn check(node: &NodeConfig, not_yet_created: Option<&Path>) -> Vec<DoctorFin
 }
 
 fn examine(DatastoreOptions { name, path, .. }: &DatastoreOptions) -> Vec<DoctorFinding> {
+    if let Err(error) = fs::read_dir(path)
+        && !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
+    {
+        let found = format!("{name}: cannot read {}: {error}", path.display());
+        return vec![failure(
+            CHECK,
+            found,
+            "check its permissions and its server, and mount it again",
+        )];
+    }
     let Some(path) = path.canonicalize().ok().filter(|path| path.is_dir()) else {
         let found = format!("{name}: {} is not a directory", path.display());
         return vec![failure(CHECK, found, "mount or create the directory")];

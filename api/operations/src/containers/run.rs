@@ -330,7 +330,7 @@ pub async fn stop_and_wait(
         Ok(down) => down,
         Err(_) => Err(OperationError::unavailable(format!(
             "tried to stop container {}, but its host has not reported that it stopped; check that \
-             the host is connected",
+             the host is connected and that its datastores respond",
             name
         ))),
     }

@@ -6,7 +6,7 @@
 use super::driver::{Controller, Job, Pass, PassError};
 use super::{Controllers, can_serve_volumes, submit_own};
 use berth_model::command::CommandBody;
-use berth_model::recovery::KEEPS_DISKS_LABEL;
+use berth_model::recovery::{FoundDisk, KEEPS_DISKS_LABEL};
 use berth_model::stream::{DiskRequest, StreamRequest};
 use berth_model::{DatastoreId, Host};
 use berth_scheduler::Fleet;
@@ -65,15 +65,22 @@ pub fn disk_host(fleet: &Fleet, datastore: DatastoreId) -> Option<&Host> {
     hosts.filter(|host| host.facts.labels.contains_key(KEEPS_DISKS_LABEL)).choose(&mut rand::rng())
 }
 
+pub(super) async fn list_disks(
+    controllers: &Controllers,
+    host: &Host,
+    datastore: DatastoreId,
+) -> Result<Vec<FoundDisk>, Box<dyn std::error::Error + Send + Sync>> {
+    let request = StreamRequest::Disks { datastore, ask: DiskRequest::Scan };
+    Ok(tokio::time::timeout(SCAN_TIMEOUT, controllers.streams.fetch(host, request)).await??)
+}
+
 async fn scan(
     controllers: &Controllers,
     host: &Host,
     datastore: DatastoreId,
     turn: &Mutex<()>,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    let request = StreamRequest::Disks { datastore, ask: DiskRequest::Scan };
-    let disks =
-        tokio::time::timeout(SCAN_TIMEOUT, controllers.streams.fetch(host, request)).await??;
+    let disks = list_disks(controllers, host, datastore).await?;
     let _turn = turn.lock().await;
     let fleet = controllers.scheduler.watch().borrow().clone();
     for command in fleet.scan_commands(datastore, disks) {

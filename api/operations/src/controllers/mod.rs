@@ -10,6 +10,7 @@ mod disk_relay;
 pub(crate) mod driver;
 mod evacuation;
 mod file_servers;
+mod image_audit;
 mod image_copies;
 pub mod image_gc;
 
@@ -78,6 +79,7 @@ impl Controllers {
             tokio::spawn(volume_removal::run(self.clone()));
             self.spawn(datastore_scan::DatastoreScans::from);
             self.spawn(file_servers::FileServers::from);
+            self.spawn(image_audit::ImageAudits::from);
             self.spawn(image_copies::ImageCopies::from);
             self.spawn(volume_jobs::VolumeJobs::from);
             self.spawn(cold_migrations::ColdMigrations::from);

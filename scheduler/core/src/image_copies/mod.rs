@@ -14,8 +14,8 @@ use crate::placement::{Delta, Guides, PlacementQuery, scan};
 use berth_model::availability::HaPolicy;
 use berth_model::protection::ImageCopy;
 use berth_model::{
-    Admission, Bytes, Cluster, ClusterId, ContainerVm, Datastore, DatastoreId, Host, HostId, Image,
-    ImageId, VmState,
+    Admission, Bytes, Cluster, ClusterId, ContainerVm, Datastore, DatastoreId, Host, HostId,
+    HostState, Image, ImageId, Timestamp, VmState,
 };
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,6 +29,8 @@ const SPACE_LEFT: Bytes = Bytes::gib(10);
 const SCANS_MAX: usize = 8;
 /// A plan ends once it has this many copies.
 const PLANNED_MAX: usize = 32;
+/// Part of a node's error for a start without the image's files. It is the same in every release.
+const FILES_MISSING: &str = "is missing; load the image again";
 
 /// Returns the next copies to make, the most urgent first. Makes none of the images in `paused`, and avoids the
 /// copies in `failed`. Calls with consecutive values of `turn` try all waiting container VMs.
@@ -133,6 +135,44 @@ fn surplus_of(fleet: &Fleet, image: &Image) -> Vec<ImageCopy> {
         !is_needed
     });
     stores.into_iter().map(|store| ImageCopy::of(image, store.id)).collect()
+}
+
+/// Returns each datastore that holds one of several copies of an image, and the last time at which it
+/// may have lost some: it returned to the cell, or a start did not find the files of one.
+pub fn doubts(fleet: &Fleet) -> BTreeMap<DatastoreId, Timestamp> {
+    let images = fleet.images_of(berth_model::EndpointId::SYSTEM);
+    let copied = images.filter(|it| it.datastores.len() > 1 && is_settled(fleet));
+    let stores = BTreeSet::from_iter(copied.flat_map(|it| it.datastores.iter().copied()));
+    let reached_since = |id| {
+        let times = fleet.hosts_at(id).filter_map(|host| match host.state {
+            HostState::Connected { since } => Some(since),
+            HostState::Silent { .. } => None,
+        });
+        Some((id, times.min().filter(|_| !fleet.needs_scan(id))?))
+    };
+    let mut doubts = BTreeMap::from_iter(stores.into_iter().filter_map(reached_since));
+    if doubts.is_empty() {
+        return doubts;
+    }
+    for vm in fleet.containers() {
+        let (exit, failed_at) = match &vm.state {
+            VmState::Waiting { ended: Some(run), .. } => (&run.exit, run.finished_at),
+            VmState::Exited { exit, finished_at, .. } => (exit, *finished_at),
+            VmState::Waiting { ended: None, .. }
+            | VmState::Pending { .. }
+            | VmState::Created
+            | VmState::Starting { .. }
+            | VmState::Running { .. }
+            | VmState::Removing { .. } => continue,
+        };
+        if exit.error.contains(FILES_MISSING) {
+            let image = fleet.image(vm.endpoint(), vm.spec.image);
+            for id in image.into_iter().flat_map(|it| &it.datastores) {
+                doubts.entry(*id).and_modify(|time| *time = failed_at.max(*time));
+            }
+        }
+    }
+    doubts
 }
 
 /// Returns a datastore with the image that `is_leaving`, if no host could read the image without those datastores.

@@ -7,7 +7,9 @@ use berth_model::availability::{Finding, Proof};
 use berth_model::change::Answer;
 use berth_model::command::{Planned, RemovedImage};
 use berth_model::protection::ProtectionCommand;
-use berth_model::{CommandBody, Demand, FeatureLevel, HostFacts, MilliCpus};
+use berth_model::recovery::RecoveryCommand;
+use berth_model::report::Fact;
+use berth_model::{CommandBody, Demand, Exit, FeatureLevel, HostFacts, MilliCpus};
 use std::sync::Arc;
 
 /// Host `n` reaches only datastore `n`. Container VM 1 runs on host 1, which has the image.
@@ -64,6 +66,26 @@ fn remove_container(cell: &mut Cell) {
     cell.exited(1, 1, epoch, 0);
     cell.apply(CommandBody::RemoveContainer { id: vm_id(1), force: true }).unwrap();
     cell.discarded(1, 1);
+}
+
+#[test]
+fn copy_is_doubted_after_a_failed_start_and_is_forgotten_if_it_is_missing() {
+    let mut cell = local(3, |_, _| ());
+    assert_eq!(doubts(&cell.fleet), BTreeMap::new());
+    assert_eq!(copy(&mut cell), [2, 3]);
+    assert_eq!(Vec::from_iter(doubts(&cell.fleet).into_keys()), [1, 2, 3].map(store_id));
+
+    let host = fail_over(&mut cell, 1).unwrap();
+    let (epoch, datastore) = (cell.fleet.container(vm_id(1)).unwrap().epoch, store_id(host));
+    let before = doubts(&cell.fleet)[&datastore];
+    let error = "base disk /d/base.squashfs is missing; load the image again".to_owned();
+    let (exit, finished_at) = (Exit { code: 128, oom_killed: false, error }, Timestamp(cell.time));
+    cell.observe(host, Fact::VmStartFailed { container: vm_id(1), epoch, exit, finished_at });
+    assert!(doubts(&cell.fleet)[&datastore] > before);
+
+    let command = RecoveryCommand::ImagesMissing { datastore, images: vec![IMAGE] };
+    cell.apply_as_system(CommandBody::Recovery(Box::new(command))).unwrap();
+    assert!(!cell.fleet.image(ENDPOINT, IMAGE).unwrap().datastores.contains(&datastore));
 }
 
 #[test]

@@ -336,8 +336,12 @@ impl Failure<'_> {
             {
                 Cause::NoOtherHost
             }
+            _ if blocker == Some(FailoverBlocker::ImageLost)
+                && (lost_disk.is_none() || HaPolicy::of(&now.spec).delta_is_expendable) =>
+            {
+                Cause::Image
+            }
             (Some(id), _) => Cause::Disk(id),
-            _ if blocker == Some(FailoverBlocker::ImageLost) => Cause::Image,
             _ if !after.file_servers_of(now).all(|it| it.id == vm.id || self.is_spared(it)) => {
                 Cause::FileServer
             }

@@ -146,7 +146,7 @@ impl Fleet {
             RecoveryCommand::Missing { datastore, records } if self.needs_scan(datastore) => {
                 records.into_iter().for_each(|record| self.disk_missing(at, datastore, record));
             }
-            RecoveryCommand::ImagesMissing { datastore, images } if self.needs_scan(datastore) => {
+            RecoveryCommand::ImagesMissing { datastore, images } => {
                 let is_missing =
                     |it: &berth_model::Image| it.datastores.len() > 1 && images.contains(&it.id);
                 self.forget_copies_if(at, datastore, is_missing);
@@ -165,7 +165,6 @@ impl Fleet {
             RecoveryCommand::WithoutBackup
             | RecoveryCommand::Found { .. }
             | RecoveryCommand::Missing { .. }
-            | RecoveryCommand::ImagesMissing { .. }
             | RecoveryCommand::Scanned(_) => return Ok(Change::Nothing),
         }
         Ok(Change::SettingsChanged)
