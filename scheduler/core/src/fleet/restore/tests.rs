@@ -127,7 +127,8 @@ fn records_follow_the_newest_disks_in_any_order_of_scans() {
 fn two_copies_of_equal_epoch_block_the_start_until_an_operator_chooses() {
     let mut cell = with_stopped_container();
     for store in [100, 101] {
-        let disks = disks_on(&cell, store, 1);
+        let mut disks = disks_on(&cell, store, 1);
+        disks.push(FoundDisk::Image(IMAGE));
         scan(&mut cell, store, disks);
     }
     answer_roll_call(&mut cell);
