@@ -75,7 +75,7 @@ fn prometheus_discovers_cell_evaluates_dashboards_and_alerts_on_dead_host() {
     find(r#"sum(up{component="scheduler", replica=~"1|2|3"}) == 3"#);
     find(r#"sum(up{component="node", cluster="default", host=~"h1|h2|h3"}) == 3"#);
     find("count(up) == 6 and count(berth_build_info) == 6 and count(process_open_fds) == 6");
-    find("count(berth_controller_panics_total == 0) == 33");
+    find("count(berth_controller_panics_total == 0) == 36");
     find(r#"time() - berth_controller_last_success_timestamp_seconds{controller="services"} < 60"#);
     WANTED.iter().for_each(|name| drop(find(name)));
 
