@@ -429,6 +429,8 @@ fn node_certificate_grants_access_only_to_own_host_until_revoked() {
         assert_eq!(code(node.hosts(&ListQuery::default()).await), "unauthenticated");
         node.shut_down_host(&own.id, &shutdown, &none).await.unwrap();
         assert!(node.host_drain(&own.name).await.unwrap().since_ms.is_some());
+        assert_eq!(node.host(&own.name).await.unwrap().id, own.id);
+        assert_eq!(code(node.host(&other.name).await), "unauthenticated");
 
         let unused = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let third = ReplicaRequest { id: 3, address: unused.local_addr().unwrap().to_string() };

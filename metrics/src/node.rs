@@ -56,7 +56,7 @@ pub const STEPS: [&str; 10] = [
 /// Values of the `way` label: the destinations of frames that the switch forwards.
 pub const SWITCH_WAYS: [&str; 5] = ["cable", "host", "gateway", "answer", "uplink"];
 /// Values of the `reason` label: why the switch drops a frame.
-pub const SWITCH_LOSSES: [&str; 11] = [
+pub const SWITCH_LOSSES: [&str; 13] = [
     "unplugged",
     "tag",
     "malformed",
@@ -68,6 +68,8 @@ pub const SWITCH_LOSSES: [&str; 11] = [
     "trust",
     "fragment",
     "refused",
+    "connection_limit",
+    "buffer_limit",
 ];
 
 #[derive(Clone)]
@@ -316,8 +318,9 @@ impl NodeMetrics {
                  `tag` (unknown VLAN tag), `malformed`, `mac` or `address` (spoofed source), \
                  `receiver` (no destination), `too_many` (a limit on the sender, such as the \
                  broadcast rate), `full` (the receiving VM's queue is full), `trust` (blocked by a \
-                 trust level), `fragment` (incomplete or excess fragments) or `refused` (no \
-                 permission to send to the VM).",
+                 trust level), `fragment` (incomplete or excess fragments), `refused` (no \
+                 permission to send to the VM), `connection_limit` (a refused connection through \
+                 the gateway) or `buffer_limit` (the VM's connections have no buffer memory left).",
                 &["reason"],
             )?,
             switch_connections: gauge(

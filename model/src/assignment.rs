@@ -4,6 +4,7 @@
 use crate::container::{ContainerSpec, StopOrder};
 use crate::ids::{ContainerId, DatastoreId, EndpointId, Epoch, Generation};
 use crate::migration::MigrationOrder;
+use crate::set_digest::SetDigest;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -72,7 +73,8 @@ pub struct AssignmentUpdate {
     pub base: Option<Generation>,
     pub set: Vec<(ContainerId, VmOrder)>,
     pub unset: Vec<ContainerId>,
-    /// Digest of the resulting assignment. See [`Assignment::digest`].
+    /// Digest of the resulting assignment: [`HashedAssignment::digest`], or [`Assignment::digest`] if
+    /// either side is of an earlier release.
     pub digest: [u8; 32],
 }
 
@@ -86,6 +88,68 @@ pub enum UpdateError {
     OtherBase { held: Generation, base: Generation },
     #[error("digest of generation {} does not match its content", .0.0)]
     Digest(Generation),
+}
+
+/// An assignment whose digest follows each update at the cost of the changed orders.
+#[derive(Clone, Debug, Default)]
+pub struct HashedAssignment {
+    assignment: Assignment,
+    digest: SetDigest,
+}
+
+impl HashedAssignment {
+    pub fn get(&self) -> &Assignment {
+        &self.assignment
+    }
+
+    pub fn digest(&self) -> SetDigest {
+        self.digest
+    }
+
+    /// Replaces the assignment that was `sent`, and returns the update for the node.
+    pub fn advance(
+        sent: &mut Option<HashedAssignment>,
+        next: Assignment,
+        encode: impl Fn(&ContainerId, &VmOrder) -> Vec<u8>,
+    ) -> AssignmentUpdate {
+        let update = next.changes_from(sent.as_ref().map(HashedAssignment::get));
+        let digest = sent.take().unwrap_or_default().digest_after(&update, encode);
+        *sent = Some(HashedAssignment { assignment: next, digest });
+        AssignmentUpdate { digest: digest.0, ..update }
+    }
+
+    /// Applies an update with either kind of digest. An error changes nothing.
+    pub fn apply(
+        &mut self,
+        update: &AssignmentUpdate,
+        encode: impl Fn(&ContainerId, &VmOrder) -> Vec<u8>,
+    ) -> Result<(), UpdateError> {
+        self.assignment.check_base(update)?;
+        let digest = self.digest_after(update, &encode);
+        if digest.0 == update.digest {
+            self.assignment.apply_changes(update);
+        } else {
+            self.assignment = self.assignment.updated(update, encode)?;
+        }
+        self.digest = digest;
+        Ok(())
+    }
+
+    fn digest_after(
+        &self,
+        update: &AssignmentUpdate,
+        encode: impl Fn(&ContainerId, &VmOrder) -> Vec<u8>,
+    ) -> SetDigest {
+        let entry = |id, order| SetDigest::of_entry(&encode(id, order));
+        let added =
+            update.set.iter().fold(SetDigest::default(), |sum, it| sum + entry(&it.0, &it.1));
+        if update.base.is_none() {
+            return added;
+        }
+        let changed = update.unset.iter().chain(update.set.iter().map(|(id, _)| id));
+        let replaced = changed.filter_map(|id| self.assignment.vms.get_key_value(id));
+        replaced.fold(self.digest + added, |sum, (id, order)| sum - entry(id, order))
+    }
 }
 
 impl Assignment {
@@ -108,6 +172,11 @@ impl Assignment {
         base: Option<&Assignment>,
         encode: impl Fn(&ContainerId, &VmOrder) -> Vec<u8>,
     ) -> AssignmentUpdate {
+        AssignmentUpdate { digest: self.digest(encode), ..self.changes_from(base) }
+    }
+
+    /// Like [`Self::update_from`], but without the digest.
+    fn changes_from(&self, base: Option<&Assignment>) -> AssignmentUpdate {
         let empty = BTreeMap::new();
         let held = base.map_or(&empty, |b| &b.vms);
         AssignmentUpdate {
@@ -120,7 +189,7 @@ impl Assignment {
                 .map(|(id, order)| (*id, order.clone()))
                 .collect(),
             unset: held.keys().filter(|id| !self.vms.contains_key(*id)).copied().collect(),
-            digest: self.digest(encode),
+            digest: [0; 32],
         }
     }
 
@@ -130,23 +199,89 @@ impl Assignment {
         update: &AssignmentUpdate,
         encode: impl Fn(&ContainerId, &VmOrder) -> Vec<u8>,
     ) -> Result<Assignment, UpdateError> {
-        if update.generation < self.generation {
-            return Err(UpdateError::Older { held: self.generation, offered: update.generation });
-        }
-        let mut vms = match update.base {
-            None => BTreeMap::new(),
-            Some(base) if base == self.generation => self.vms.clone(),
-            Some(base) => return Err(UpdateError::OtherBase { held: self.generation, base }),
-        };
-        for id in &update.unset {
-            vms.remove(id);
-        }
-        vms.extend(update.set.iter().cloned());
-        let next = Assignment { generation: update.generation, vms };
+        self.check_base(update)?;
+        let mut next = self.clone();
+        next.apply_changes(update);
         if next.digest(encode) == update.digest {
             Ok(next)
         } else {
             Err(UpdateError::Digest(update.generation))
         }
+    }
+
+    fn check_base(&self, update: &AssignmentUpdate) -> Result<(), UpdateError> {
+        let (held, offered) = (self.generation, update.generation);
+        match update.base {
+            _ if offered < held => Err(UpdateError::Older { held, offered }),
+            Some(base) if base != held => Err(UpdateError::OtherBase { held, base }),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    fn apply_changes(&mut self, update: &AssignmentUpdate) {
+        if update.base.is_none() {
+            self.vms.clear();
+        }
+        for id in &update.unset {
+            self.vms.remove(id);
+        }
+        self.vms.extend(update.set.iter().cloned());
+        self.generation = update.generation;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::cell::Cell;
+
+    fn assignment(generation: u64, containers: impl Iterator<Item = u8>) -> Assignment {
+        let order = |number| {
+            let (epoch, datastore) = (Epoch(1), DatastoreId::from_bytes([2; 16]));
+            (
+                ContainerId::from_bytes([number; 32]),
+                VmOrder { epoch, datastore, want: Want::Discard },
+            )
+        };
+        Assignment { generation: Generation(generation), vms: containers.map(order).collect() }
+    }
+
+    fn encode(id: &ContainerId, order: &VmOrder) -> Vec<u8> {
+        berth_wire::codec::encode(&(id, order))
+    }
+
+    #[test]
+    fn update_hashes_only_the_changed_orders_on_both_sides() {
+        for size in [10, 200] {
+            let (mut sent, mut held) = (None, HashedAssignment::default());
+            let whole = HashedAssignment::advance(&mut sent, assignment(1, 0..size), encode);
+            held.apply(&whole, encode).unwrap();
+            let mut next = assignment(2, 1..=size);
+            next.vms.values_mut().next().unwrap().epoch = Epoch(2);
+            let hashed = Cell::new(0);
+            let counting = |id: &_, order: &_| {
+                hashed.set(hashed.get() + 1);
+                encode(id, order)
+            };
+            let update = HashedAssignment::advance(&mut sent, next.clone(), counting);
+            held.apply(&update, counting).unwrap();
+            assert_eq!((held.get(), hashed.get()), (&next, 8));
+            assert_eq!(update.digest, HashedAssignment::advance(&mut None, next, encode).digest);
+        }
+    }
+
+    #[test]
+    fn digest_of_an_earlier_release_is_accepted_and_a_wrong_one_changes_nothing() {
+        let (first, second) = (assignment(1, 0..3), assignment(2, 1..4));
+        let mut held = HashedAssignment::default();
+        held.apply(&first.update_from(None, encode), encode).unwrap();
+        let mut sent = None;
+        HashedAssignment::advance(&mut sent, first.clone(), encode);
+        let update = HashedAssignment::advance(&mut sent, second.clone(), encode);
+        let damaged = AssignmentUpdate { unset: Vec::new(), ..update.clone() };
+        assert_eq!(held.apply(&damaged, encode), Err(UpdateError::Digest(Generation(2))));
+        assert_eq!(held.get(), &first);
+        held.apply(&update, encode).unwrap();
+        assert_eq!(held.get(), &second);
     }
 }

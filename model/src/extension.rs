@@ -148,6 +148,8 @@ settings! {
     Contents(Arc<Contents>): SAFEGUARDS for [Record::Volume(_)];
     /// The source of the restore that started at this time, and has not succeeded.
     Restoring(Arc<(Timestamp, RestoreSource)>): SAFEGUARDS for [Record::Volume(_)];
+    /// A restore of several volumes has replaced the data of another one, but not of this one.
+    Unrestored: SAFEGUARDS for [Record::Volume(_)];
 }
 
 impl Setting {

@@ -40,6 +40,11 @@ pub const NETWORKS_LABEL: &str = "berth.networks";
 /// Label of hosts whose nodes accept an [`AddressRangesUpdate`]. The value is
 /// [`crate::volume::KNOWN`].
 pub const ADDRESS_RANGES_LABEL: &str = "berth.address-ranges";
+/// Label of hosts whose nodes accept [`FromScheduler::Drained`](crate::session::FromScheduler::Drained).
+pub const RESETS_CONNECTIONS_LABEL: &str = "berth.resets-connections";
+/// A drained host has this label once it relays nothing for the container VMs that have left. The value
+/// is the number of TCP connections that could not move, and were reset.
+pub const CONNECTIONS_RESET_LABEL: &str = "berth.connections-reset";
 /// Host label with the host's [`SwitchAddress`].
 pub const SWITCH_LABEL: &str = "berth.switch";
 /// Host label with all of the host's addresses except loopback and link-local, separated by commas.

@@ -16,6 +16,8 @@ use crate::report::Report;
 use crate::revision::Incarnation;
 use crate::secret::SecretsUpdate;
 use crate::service::ServiceDirectoryUpdate;
+use crate::set_digest::SetDigest;
+use crate::tables::{Rows, Table, TableCommit};
 use crate::units::Resources;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -26,12 +28,15 @@ use std::sync::Arc;
 pub const PROTOCOL_MIN: u16 = 3;
 pub const PROTOCOL_MAX: u16 = 3;
 
+/// Feature in the Hello of a scheduler that accepts [`FromNode::Resume`].
+pub const RESUME_FEATURE: &str = "resume";
+
 /// Largest message in either direction, in bytes.
 pub const MESSAGE_MAX: usize = 32 << 20;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FromNode {
-    /// The first message. The host ID comes from the node's certificate. `held` is the generation
+    /// The first message, except for a `Resume`. The host ID comes from the node's certificate. `held` is the generation
     /// of the node's current assignment.
     Register { facts: Box<HostFacts>, held: Option<Generation> },
     /// Sent every second. If heartbeats stop for the timeout, the leader marks the host as
@@ -52,6 +57,16 @@ pub enum FromNode {
     /// The measured resource usage of each running container VM. Sent only to a leader that has
     /// sent a `Watch`.
     Usage(Vec<(ContainerId, Resources)>),
+    /// The state that the node has from earlier sessions. Sent before `Register`, to a scheduler with
+    /// [`RESUME_FEATURE`]. The node then receives its directories as tables, and assignments with a
+    /// [`SetDigest`].
+    Resume(Box<HeldState>),
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HeldState {
+    pub assignment: Option<SetDigest>,
+    pub tables: BTreeMap<Table, SetDigest>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -102,6 +117,14 @@ pub enum FromScheduler {
     /// The leader's clock, with which the node checks its own. Sent only to hosts with
     /// [`crate::self_check::CHECKS_LABEL`].
     Time(crate::Timestamp),
+    /// Whether a drain has emptied the host. Sent only to hosts with
+    /// [`crate::network::RESETS_CONNECTIONS_LABEL`], until their labels agree.
+    Drained(bool),
+    /// Rows for the next `Tables`.
+    Rows(Box<Rows>),
+    /// Applies the preceding `Rows`. Takes the place of `Directory`, `HostRanges` and `Services` in a
+    /// session that began with [`FromNode::Resume`].
+    Tables(TableCommit),
 }
 
 /// A scheduler's incarnation, and how it began. It is among the features of the scheduler's Hello,

@@ -142,6 +142,8 @@ pub enum DataCommand {
     },
     /// Drops the uses at and below pushed paths that have been removed.
     ForgetPaths(Vec<String>),
+    /// Accepts the present data of a volume whose restore failed, beside volumes that were restored.
+    GiveUpRestore(VolumeId),
 }
 
 /// The points at which a node's snapshot or backup waits for the leader, in this order.

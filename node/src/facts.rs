@@ -24,8 +24,8 @@ use berth_model::files::{CP_WHILE_STOPPED_LABEL, FILES_LABEL, WATCHERS_LABEL};
 use berth_model::migration::{MIGRATES_LABEL, MIRRORS_LABEL, MOVES_DISKS_LABEL};
 use berth_model::monitoring::METRICS_LABEL;
 use berth_model::network::{
-    ADDRESS_RANGES_LABEL, ADDRESSES_LABEL, NETWORKS_LABEL, OWN_PORTS_LABEL, SWITCH_LABEL,
-    VXLAN_LABEL,
+    ADDRESS_RANGES_LABEL, ADDRESSES_LABEL, CONNECTIONS_RESET_LABEL, NETWORKS_LABEL,
+    OWN_PORTS_LABEL, RESETS_CONNECTIONS_LABEL, SWITCH_LABEL, VXLAN_LABEL,
 };
 use berth_model::recovery::KEEPS_DISKS_LABEL;
 use berth_model::secret::SECRET_FILES_LABEL;
@@ -205,6 +205,13 @@ impl FactsCollector {
                 labels.insert(NETWORKS_LABEL.to_owned(), KNOWN.to_owned());
                 labels.insert(ADDRESS_RANGES_LABEL.to_owned(), KNOWN.to_owned());
                 labels.insert(SWITCH_LABEL.to_owned(), address.to_string());
+                if introduction.resets_connections {
+                    labels.insert(RESETS_CONNECTIONS_LABEL.to_owned(), KNOWN.to_owned());
+                    let count = self.static_facts.networks.connections_reset();
+                    labels.extend(
+                        count.map(|it| (CONNECTIONS_RESET_LABEL.to_owned(), it.to_string())),
+                    );
+                }
                 if introduction.has_services {
                     labels.insert(SERVICES_LABEL.to_owned(), KNOWN.to_owned());
                 }

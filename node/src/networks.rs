@@ -20,6 +20,7 @@ use berth_model::network::{
     AddressRanges, AddressRangesUpdate, DirectoryUpdate, Subnet, SwitchAddress,
 };
 use berth_model::service::ServiceDirectoryUpdate;
+use berth_model::tables::{CommittedRows, Table};
 use berth_node_base::nic;
 use berth_node_hypervisor::qemu::nic_socket;
 use berth_node_switch::{
@@ -164,6 +165,22 @@ impl Networks {
             status.wait_for(|status| status.address().is_some() && status.address() != known).await;
     }
 
+    /// Makes the switch close the flows of the VMs that have left, for as long as the host is drained.
+    pub(crate) fn set_drained(&self, is_drained: bool) {
+        self.change(|locked| locked.state.is_drained = is_drained);
+    }
+
+    /// See [`SwitchStatus::connections_reset`].
+    pub(crate) fn connections_reset(&self) -> Option<u64> {
+        self.0.status.borrow().connections_reset
+    }
+
+    /// Waits until [`Self::connections_reset`] differs from `known`.
+    pub(crate) async fn wait_for_reset_change(&self, known: Option<u64>) {
+        let _ =
+            self.0.status.subscribe().wait_for(|status| status.connections_reset != known).await;
+    }
+
     /// Requests an address for this NIC from an external DHCP server. Returns `None` on timeout.
     /// The VM's NIC socket must have been added with [`Self::plug`].
     pub async fn lease(&self, socket_id: &str, slot: u8) -> Option<DhcpLease> {
@@ -173,12 +190,26 @@ impl Networks {
         tokio::time::timeout(LEASE_TIMEOUT, leased).await.ok()?.ok()
     }
 
+    /// Applies the leader's changes to the directories, all at once.
+    pub(crate) fn update_tables(&self, rows: CommittedRows) {
+        self.change(|locked| {
+            let has_new_ranges = rows.changes(Table::Ranges) || !locked.has_directory;
+            locked.has_directory = true;
+            locked.has_services |= rows.changes(Table::Frontends);
+            let NetworkState { directory, services, .. } = &mut locked.state;
+            rows.apply(directory, services, &mut locked.host_ranges);
+            if has_new_ranges {
+                locked.close_subnets();
+            }
+        });
+    }
+
     /// Applies a network directory update from the leader.
     pub fn update_directory(&self, update: DirectoryUpdate) {
         self.change(|locked| {
             // The leader sends the hosts' addresses first, so no subnet of the switch is needed now.
-            if !std::mem::replace(&mut locked.has_directory, true) && locked.host_ranges.is_none() {
-                locked.state.closed_subnets = locked.closed_subnets.clone();
+            if !std::mem::replace(&mut locked.has_directory, true) {
+                locked.close_subnets();
             }
             locked.state.directory.update(update);
         });
@@ -204,10 +235,8 @@ impl Networks {
     /// directory.
     pub fn block_hosts(&self, update: AddressRangesUpdate) {
         self.change(|locked| {
-            let ranges = locked.host_ranges.get_or_insert_default();
-            ranges.update(update);
-            let configured = locked.closed_subnets.iter().copied();
-            locked.state.closed_subnets = configured.chain(ranges.subnets()).collect();
+            locked.host_ranges.get_or_insert_default().update(update);
+            locked.close_subnets();
         });
     }
 
@@ -286,6 +315,11 @@ impl Networks {
 }
 
 impl NetworksState {
+    fn close_subnets(&mut self) {
+        let hosts = self.host_ranges.iter().flat_map(AddressRanges::subnets);
+        self.state.closed_subnets = self.closed_subnets.iter().copied().chain(hosts).collect();
+    }
+
     fn adopt_switch_state(&mut self, applied: &NetworkState) {
         for socket_id in self.inherited_sockets.take().into_iter().flatten() {
             if let Some(nic_socket_spec) = applied.cables.get(&socket_id) {

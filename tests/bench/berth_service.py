@@ -1,6 +1,5 @@
-"""One berth service on the hosts of `berth simulate fleet`, through the Docker API."""
+"""One berth service, with a network and a published port, on the hosts of `berth simulate fleet`, through the Docker API."""
 import contextlib
-import os
 import re
 import tempfile
 import time
@@ -8,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from harness import OPENER, Setup, daemon, request
+from harness import OPENER, Setup, cpu_seconds, daemon, request
 from workload import MEMORY_MIB, MILLI_CPUS, HostSize, Workload
 
 
@@ -20,11 +19,13 @@ class Service:
     def submit(self, replicas: int, release: int) -> None:
         self.environment = [f"RELEASE={release}"]
         task = {"ContainerSpec": {"Image": "bench", "Command": ["sleep"], "Env": self.environment},
-                "Resources": {"Limits": {"NanoCPUs": MILLI_CPUS * 10**6, "MemoryBytes": MEMORY_MIB << 20}}}
+                "Resources": {"Limits": {"NanoCPUs": MILLI_CPUS * 10**6, "MemoryBytes": MEMORY_MIB << 20}},
+                "Networks": [{"Target": "front"}]}
         # A monitor time of 0 would select the default, so it is one nanosecond.
         policy = {"Parallelism": self.workload.parallelism, "Monitor": 1, "Order": "stop-first", "FailureAction": "pause"}
         spec = {"Name": "web", "Labels": {"berth.drain": "0s"}, "Mode": {"Replicated": {"Replicas": replicas}},
-                "TaskTemplate": task, "UpdateConfig": policy}
+                "TaskTemplate": task, "UpdateConfig": policy,
+                "EndpointSpec": {"Ports": [{"TargetPort": 80, "PublishedPort": 8080}]}}
         existing = request(f"{self.docker}/services")
         action = f"web/update?version={existing[0]['Version']['Index']}" if existing else "create"
         request(f"{self.docker}/services/{action}", spec)
@@ -44,8 +45,7 @@ class Service:
                 for slot, state, container in tasks if state not in ("complete", "shutdown")]
 
     def harness_cpu(self) -> float:
-        user, system = Path(f"/proc/{self.simulator}/stat").read_text().rpartition(")")[2].split()[11:13]
-        return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK") + time.process_time()
+        return cpu_seconds(self.simulator) + time.process_time()
 
     def status(self) -> Any:
         return request(f"{self.docker}/services?status=true")[0]
@@ -67,5 +67,7 @@ def start(setup: Setup) -> Iterator[Service]:
         with OPENER.open(f"{docker}/images/load", b"archive", 120) as response:
             response.read()
         request(f"{docker}/swarm/init", {"ListenAddr": "127.0.0.1"})
+        subnets = [{"Subnet": "10.90.0.0/16"}]
+        request(f"{docker}/networks/create", {"Name": "front", "Driver": "overlay", "IPAM": {"Config": subnets}})
         capacity = request(f"{api}/v1/hosts?limit=1")["items"][0]["capacity"]
         yield Service(docker, setup.workload, simulator, HostSize(capacity["cpu_millis"], capacity["memory_bytes"] >> 20))

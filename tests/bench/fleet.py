@@ -46,6 +46,7 @@ def fleet(setup: Setup) -> Blocks:
         "p99 from create to running while replacing, ms": ("replace", "p99_ms"),
         "p99 of a console request, ms": ("console under load", "p99_ms"),
         "p99 of a scrape, ms": ("scrape under load", "p99_ms"),
+        "`capacity`, ms": ("question", "capacity_ms"),
         "Leader's memory, MiB": ("cell", "leader_mib"),
         "Lost rack: until all run again, s": ("lose rack", "seconds"),
         "Cluster drain: container VMs": ("drain cluster", "vms"),

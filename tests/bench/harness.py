@@ -94,6 +94,11 @@ def wait_until_idle() -> None:
     wait_until("an idle machine; stop other work first", is_idle)
 
 
+def cpu_seconds(process: int) -> float:
+    user, system = Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()[11:13]
+    return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
+
+
 def medians(setup: Setup, measure: Callable[[], Figures]) -> Figures:
     rounds = []
     for _ in range(setup.rounds):

@@ -20,6 +20,7 @@ import commands
 import endpoints
 import pages
 from fleet import fleet, placement, restart
+from gateway import gateway
 from harness import Figures, Setup, daemon, medians, run
 from migration import migration
 from pages import Blocks, lines, table, text
@@ -115,7 +116,7 @@ def packing(setup: Setup) -> Blocks:
 
 
 DOCUMENTED = {part.__name__: part
-              for part in (docker, network, vip, migration, storage, placement, fleet, services, restart, packing)}
+              for part in (docker, network, vip, gateway, migration, storage, placement, fleet, services, restart, packing)}
 PARTS = DOCUMENTED | {part.__name__: part for part in (disks, decisions)}
 
 
@@ -126,8 +127,9 @@ def describe(berth: Path, is_given: bool, rounds: int, seconds: int) -> str:
     model = re.findall(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())[0]
     build = "incremental release" if os.environ.get("CARGO_PROFILE_RELEASE_INCREMENTAL") == "true" else "release"
     origin = f"Binary {berth}" if is_given else f"Commit {commit}, {build} build"
-    programs = {"berth": str(berth), "QEMU": "qemu-system-x86_64", "Docker Engine": "dockerd", "Nomad": "nomad"}
-    versions = [name + " " + re.findall(r"\d+\.\d+\.\d+", run(path, "--version"))[0]
+    programs = {"berth": str(berth), "QEMU": "qemu-system-x86_64", "Docker Engine": "dockerd", "Nomad": "nomad",
+                "HAProxy": "haproxy"}
+    versions = [name + " " + re.findall(r"\d+\.\d+\.\d+", run(path, "-v" if path == "haproxy" else "--version"))[0]
                 for name, path in programs.items() if shutil.which(path)]
     return (f"{origin}, {'one round' if rounds == 1 else f'median of {rounds} rounds'}. "
             f"{os.cpu_count()} cores of {model}, guests under {ceiling.ACCELERATOR.upper()}.\n"

@@ -78,6 +78,7 @@ mount_nfs() {
 
 mount_cephfs() {
     step 'mount CephFS as described in docs/cephfs.md, with one client for each host'
+    modprobe virtio_net
     ip address add 198.51.100.2/24 dev eth0
     ip link set eth0 up
     cp /lab/ceph/* /etc/ceph
@@ -199,6 +200,7 @@ reboot_host() {
 after_reboot() {
     step 'the container restarts after the reboot'
     await 900 has_restarted "$(cat $STATE/started)"
+    await 300 can_write
     assert_equal "$(docker exec app cat /data/stops)" stopped
     assert_jailed "$(qemu)"
 }
@@ -241,6 +243,7 @@ hang_keeper() { # NEXT_PHASE
 after_reset() {
     step 'the container restarts after the reset, which did not stop it gracefully'
     await 900 has_restarted "$(cat $STATE/started)"
+    await 300 can_write
     assert_equal "$(docker exec app cat /data/stops)" stopped
     can_write
 }

@@ -98,6 +98,7 @@ END
     quiet ceph-mon --mkfs -i a --monmap "$dir/data/monmap"
     spawn mon.a ceph-mon
     quiet ceph config set mds mds_cap_revoke_eviction_timeout 10
+    quiet ceph config set mds mds_tick_interval 1
     quiet ceph config set mon mon_osd_blocklist_default_expire 315360000
     quiet ceph osd new "$uuid" 0
     quiet ceph-osd --mkfs -i 0 --osd-uuid "$uuid"

@@ -21,6 +21,7 @@ use serde_json::Value;
 const PORT_BASE: u16 = 32_300;
 const PORT: u16 = PORT_BASE + 80;
 const TIMEOUT: Duration = Duration::from_secs(180);
+const LEASE: Duration = Duration::from_secs(10);
 const NEIGHBOURS: [&str; 2] = ["one", "two"];
 
 /// The fields are dropped in this order.
@@ -54,7 +55,7 @@ fn database_on_cephfs_keeps_every_acknowledged_write() {
 impl Scenario {
     fn start() -> Scenario {
         let ceph = Ceph::start();
-        let options = ["--replicas", "1", "--ports-at-hosts", "--spares", "0"];
+        let options = ["--replicas", "1", "--ports-at-hosts"];
         let cell = Cell::up_with("cf", PORT_BASE, &options);
         let scenario = Scenario { hosts: Host::all(&cell), cell, ceph };
         scenario.move_datastore();
@@ -178,9 +179,23 @@ impl Scenario {
             }
         };
         set_ratios("0.0001");
-        self.await_answer(&["status"], "the status names the datastore", |status| {
-            let mut items = status["attention"].as_array().into_iter().flatten();
-            items.any(|item| item["name"] == "shared")
+        self.await_answer(
+            &["status"],
+            "the status names the datastore and the database",
+            |status| {
+                let items = || status["attention"].as_array().into_iter().flatten();
+                ["shared", "default/db"]
+                    .iter()
+                    .all(|name| items().any(|item| item["name"] == *name))
+            },
+        );
+        let (mut answers, mut since) = (client.tally().answers, wait::now());
+        wait::until(TIMEOUT, "no write is acknowledged for three lease periods", || {
+            let now = client.tally().answers;
+            if std::mem::replace(&mut answers, now) != now {
+                since = wait::now();
+            }
+            if since.elapsed() > 3 * LEASE { Ok(()) } else { Err(format!("{now} answers")) }
         });
         eprintln!("{}", self.berth(&["status"]));
         set_ratios("0.95");

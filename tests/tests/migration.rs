@@ -258,7 +258,13 @@ impl Scenario {
         let drained = self.ask(&["host", "drain", &host]);
         assert!(drained["left"][0].is_null(), "{drained}");
         assert_ne!(host_of(&self.cell, "db"), host);
+        let resets =
+            || self.ask(&["get", "host", &host])["labels"]["berth.connections-reset"].clone();
+        assert_eq!(resets(), "0");
         assert_eq!(self.ask(&["host", "undrain", &host])["condition"], "connected");
+        wait::until(TIMEOUT, "the host relays again", || {
+            resets().as_str().map_or(Ok(()), |count| Err(count.to_owned()))
+        });
         self.assert_serving();
     }
 

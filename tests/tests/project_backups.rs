@@ -106,9 +106,10 @@ fn new_cell_restores_each_project_from_s3_with_one_command() {
 
     claim("a project that is named after its renamed directory does not start with empty volumes");
     fs::rename(home.join("blog"), home.join("news")).expect("a rename");
-    for line in ["compose create", "compose up -d"] {
-        site.check_refused("news", line, "berth compose -p blog up");
-    }
+    site.check_refused("news", "compose create", "berth compose -p blog up");
+    // A failed `docker compose up` leaves such a volume.
+    site.docker.ok(&["volume", "create", "--label=com.docker.compose.project=news", "news_posts"]);
+    site.check_refused("news", "compose up -d", "berth compose -p blog up");
 }
 
 #[test]
@@ -154,7 +155,8 @@ fn project_returns_after_the_loss_of_its_datastore_of_a_volume_and_of_a_chunk() 
     assert!(restored.code == Some(0) && restored.stderr.contains("restored too"), "{restored:?}");
     check();
 
-    claim("a missing chunk is named, and --partial restores the rest");
+    claim("a missing chunk is named");
+    site.ok("", "volume backup project:wiki --to backups");
     site.ok("wiki", "compose down");
     let mut chunks = files_below(site.cell.state.path());
     chunks.retain(|it| it.parent().is_some_and(|it| it.ends_with("wiki_pages/chunks")));
@@ -164,6 +166,17 @@ fn project_returns_after_the_loss_of_its_datastore_of_a_volume_and_of_a_chunk() 
     let (restore, digest) =
         ("volume restore wiki_pages --from backups", lost.file_name().expect("a name"));
     site.check_refused("", restore, &digest.to_string_lossy());
+    assert!(site.ok("", "status").contains("is damaged"));
+
+    claim("no container starts on a half restored project, unless the user accepts it");
+    site.check_refused("", "volume restore project:wiki --from backups", "1 of 2 jobs failed");
+    site.check_refused("wiki", "compose up -d", "different times");
+    assert!(site.ok("", "status").contains("different times"));
+    site.ok("", "volume cancel wiki_pages");
+    check();
+    site.ok("wiki", "compose down");
+
+    claim("--partial restores the rest");
     assert!(site.ok("", &format!("{restore} --partial")).contains("are zeros"));
 
     claim("--partial replaces no disk with nothing but zeros");

@@ -152,6 +152,24 @@ fn container_that_prints_answers_during_a_stall_and_keeps_all_output() {
     print(2);
     drop(stall);
 
+    claim("a container that exits during a stall is not healthy while it waits for its disk");
+    let publish = format!("{}:80", PORT + 1);
+    let check = ["--health-cmd=netstat -lt | grep LISTEN", "--health-interval=1s", "-p", &publish];
+    let run = ["busybox", "sh", "-c", "date >/f; nc -l -p 80 -e true"];
+    docker.ok(&[&["run", "-d", "--name=once"], &check[..], &run].concat());
+    let await_status = |part: &str| {
+        wait::until(TIMEOUT, part, || {
+            let status = docker.ok(&["ps", "-a", "--filter=name=once", "--format={{.Status}}"]);
+            if status.contains(part) { Ok(()) } else { Err(status) }
+        });
+    };
+    await_status("(healthy)");
+    let stall = disk.stall();
+    let client = std::net::TcpStream::connect(("127.0.0.1", PORT + 1)).expect("a published port");
+    await_status("(health: starting)");
+    drop((stall, client));
+    await_status("Exited (0)");
+
     claim("the container answers and prints without a node or a keeper");
     cell.kill_up();
     cell.kill_processes(&["node", "keeper"]);

@@ -29,13 +29,49 @@ pub enum FrameError {
 
 /// Encodes a payload as a frame. Panics if the payload exceeds 4 GiB, which no link limit allows.
 pub fn frame(payload: &[u8]) -> Bytes {
-    let length = u32::try_from(payload.len()).expect("link limits are far below 4 GiB");
-    let mut frame = BytesMut::with_capacity(HEADER + payload.len() + TRAILER);
-    frame.put_u32_le(length);
-    frame.put_slice(payload);
-    let checksum = crc32fast::hash(&frame);
-    frame.put_u32_le(checksum);
-    frame.freeze()
+    let bytes = Vec::with_capacity(HEADER + payload.len() + TRAILER);
+    let mut batch = FrameBatch { bytes, longest: 0 };
+    batch.push_with(|buffer| buffer.extend_from_slice(payload));
+    batch.bytes.into()
+}
+
+/// Frames for one write.
+#[derive(Debug, Default)]
+pub struct FrameBatch {
+    bytes: Vec<u8>,
+    /// The length of the longest payload.
+    longest: usize,
+}
+
+impl FrameBatch {
+    pub fn push<T: serde::Serialize>(&mut self, message: &T) {
+        self.push_with(|buffer| buffer.extend(crate::codec::encode(message)));
+    }
+
+    /// Adds a frame with the payload that `write` appends to its argument. Panics like [`frame`].
+    pub fn push_with(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
+        let start = self.bytes.len();
+        self.bytes.put_u32_le(0);
+        write(&mut self.bytes);
+        let length = self.bytes.len() - start - HEADER;
+        self.longest = self.longest.max(length);
+        let length = u32::try_from(length).expect("link limits are far below 4 GiB");
+        self.bytes[start..][..HEADER].copy_from_slice(&length.to_le_bytes());
+        let checksum = crc32fast::hash(&self.bytes[start..]);
+        self.bytes.put_u32_le(checksum);
+    }
+
+    pub fn size(&self) -> usize {
+        self.bytes.len()
+    }
+
+    pub fn longest(&self) -> usize {
+        self.longest
+    }
+
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.bytes
+    }
 }
 
 /// Splits a byte stream into frames. Buffers at most one frame plus any bytes received after it.

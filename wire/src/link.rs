@@ -18,7 +18,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 
 use crate::codec::{self, CodecError};
-use crate::frame::{self, FrameDecoder, FrameError};
+use crate::frame::{self, FrameBatch, FrameDecoder, FrameError};
 use crate::hello::{self, Hello, HelloError};
 use crate::identity::IdentityError;
 use crate::presence::Presence;
@@ -179,14 +179,16 @@ impl LinkSender {
 
     /// Sends several messages with one write.
     pub async fn send_all<T: Serialize>(&mut self, messages: &[T]) -> Result<(), LinkError> {
-        let mut frames = Vec::new();
-        for payload in messages.iter().map(codec::encode) {
-            if payload.len() > self.limit {
-                return Err(LinkError::TooLong { length: payload.len(), limit: self.limit });
-            }
-            frames.extend_from_slice(&frame::frame(&payload));
+        let mut batch = FrameBatch::default();
+        messages.iter().for_each(|message| batch.push(message));
+        self.send_batch(&batch).await
+    }
+
+    pub async fn send_batch(&mut self, batch: &FrameBatch) -> Result<(), LinkError> {
+        if batch.longest() > self.limit {
+            return Err(LinkError::TooLong { length: batch.longest(), limit: self.limit });
         }
-        self.stream.write_all(&frames).await.map_err(LinkError::Io)?;
+        self.stream.write_all(batch.as_bytes()).await.map_err(LinkError::Io)?;
         self.stream.flush().await.map_err(LinkError::Io)
     }
 

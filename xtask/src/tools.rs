@@ -106,6 +106,8 @@ pub fn to_run_suites() -> Vec<Tool> {
 pub fn to_bench() -> Vec<Tool> {
     let own = [
         tool("qperf", "qperf", "measures published ports and outbound traffic"),
+        tool("haproxy", "haproxy", "is the peer of published ports"),
+        tool("wrk", "wrk", "sends requests to published ports"),
         tool("fio", "fio", "measures the host's disk"),
         tool("iptables", "iptables", "sets up the networks of Docker Engine"),
         tool("dmsetup", "dmsetup", "brings a library that Docker Engine links to"),

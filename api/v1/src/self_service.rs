@@ -4,7 +4,7 @@
 //! | caller | operation | condition |
 //! |---|---|---|
 //! | both | `issueCertificate` | it renews its own certificate |
-//! | a node | `shutDownHost`, `getHostDrain` | the host is its own |
+//! | a node | `shutDownHost`, `getHostDrain`, `getHost` | the host is its own |
 //! | both | `checkJoin` | |
 //! | a scheduler | `getSigning` | it gets the CA's key only while it is a voter |
 //! | a scheduler | `addReplica`, `replaceReplica` | it adds itself; a removed replica's number is never reused |
@@ -37,7 +37,7 @@ pub async fn admit(
     let is_allowed = match (role, operation) {
         (_, "issueCertificate" | "checkJoin")
         | (Role::Scheduler, "addReplica" | "replaceReplica" | "getSigning") => true,
-        (Role::Node, "shutDownHost" | "getHostDrain") => {
+        (Role::Node, "shutDownHost" | "getHostDrain" | "getHost") => {
             let fleet = super::api::newest(api);
             let host = lookup::host(&fleet, request.match_info().get("host").unwrap_or_default());
             host.is_ok_and(|host| host.id.to_string() == id)

@@ -240,7 +240,7 @@ fn backup_store(state: &Path) -> Result<BackupStoreOptions> {
         name: BACKUPS.to_owned(),
         url: url.into(),
         options: BTreeMap::new(),
-        key_file: None,
+        key_file: Some(state.join("backups.keys")).filter(|it| it.exists()),
     })
 }
 
@@ -254,6 +254,9 @@ fn switch(
     Ok(SwitchConfig {
         // Publish containers' ports in the machine's root network namespace, where local users
         // expect them, instead of in each host's namespace.
+        container_connections: None,
+        container_buffers_mib: None,
+        gateway_threads: 0,
         publish_namespace: (cell.subnet.is_some() && !settings.ports_at_hosts)
             .then(|| network::machine_namespace_path(&cell.name)),
         vxlan: settings.vxlan,

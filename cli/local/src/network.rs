@@ -84,8 +84,10 @@ pub fn exists(name: &str) -> bool {
     has_link(&bridge(name))
 }
 
+/// Reads `/proc`, because after `unshare -n`, `/sys` still shows the links of the outer namespace.
 pub fn has_link(link: &str) -> bool {
-    Path::new("/sys/class/net").join(link).exists()
+    let table = std::fs::read_to_string("/proc/thread-self/net/dev").unwrap_or_default();
+    table.lines().filter_map(|line| line.split_once(':')).any(|(name, _)| name.trim() == link)
 }
 
 /// Chooses a subnet for the cell `name` that does not overlap the machine's current routes.
@@ -315,3 +317,11 @@ impl Network {
 /// Name of the marker file that records that IPv4 forwarding was off before the first local cell
 /// enabled it. The leading dot avoids a clash with the files that are named after cells.
 const WAS_OFF: &str = ".was-off";
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn link_is_found_only_by_its_whole_name() {
+        assert_eq!(["lo", "l", "face"].map(super::has_link), [true, false, false]);
+    }
+}

@@ -9,7 +9,7 @@ use crate::clock;
 use crate::container::{Process, StartResult};
 use crate::health::HealthMonitor;
 use crate::source::{End, Poller};
-use berth_model::container::health::{CheckResult, HealthCheck};
+use berth_model::container::health::{CheckResult, Health, HealthCheck, HealthReport};
 use berth_model::guest::{ExitCause, GuestSpec, GuestToHost, ProcessSpec, Stdio};
 use std::time::Duration;
 
@@ -161,6 +161,18 @@ impl Running {
 }
 
 impl Agent {
+    /// Reports that a container whose process has exited is no longer healthy. The report is sent at
+    /// once, because the flush that precedes `Exited` blocks the agent while a datastore stalls.
+    pub(super) fn withdraw_health(&mut self) {
+        let Some(checks) = self.checks.take() else { return };
+        let last = checks.monitor.report();
+        if last.health == Health::Healthy {
+            let report = HealthReport { health: Health::Starting, ..last.clone() };
+            self.send_to_node(GuestToHost::Health(Box::new(report)));
+            self.flush_to_node();
+        }
+    }
+
     pub(super) fn check_health(&mut self) -> bool {
         let container = match &self.phase {
             Phase::Running { container, .. } => container,

@@ -213,6 +213,7 @@ impl Agent {
                     container.woken(end);
                 }
                 self.phase = Phase::Ending { container, root, exit, recorded: None };
+                self.withdraw_health();
             }
             // The container is not running, so there is no exit to handle. If the main process
             // failed to start, that has already been reported to the node.

@@ -12,7 +12,9 @@ use berth_model::container::{Exit, StopOrder};
 use berth_model::migration::{Copies, MigrationCost, MigrationNumber, MigrationOrder, Progress};
 use berth_model::secret::{Plaintext, SecretsUpdate};
 use berth_model::service::{Backend, BackendNic, Frontend, ServiceDirectoryUpdate, VirtualAddress};
-use berth_model::session::{FromNode, FromScheduler, Schedulers};
+use berth_model::session::{FromNode, FromScheduler, HeldState, Schedulers};
+use berth_model::set_digest::SetDigest;
+use berth_model::tables::{Rows, Table, TableChange};
 use berth_model::{
     AssignmentUpdate, Bytes, CellId, Epoch, ExecId, Fact, FoundVm, Generation, Health, HostId,
     HostPort, Incarnation, MilliCpus, Protocol, Report, Resources, ServiceId, Subnet,
@@ -104,6 +106,10 @@ fn node_to_scheduler_encoding_is_stable() {
             obeyed: true,
         }]),
         FromNode::Usage(vec![(CONTAINER, Resources { cpu: MilliCpus(4), memory: Bytes(5) })]),
+        FromNode::Resume(Box::new(HeldState {
+            assignment: Some(SetDigest([6; 32])),
+            tables: [(Table::Ports, SetDigest([7; 32]))].into(),
+        })),
     ];
     check(
         &messages,
@@ -116,6 +122,7 @@ fn node_to_scheduler_encoding_is_stable() {
             WholeWanted 050172
             Sightings 0601104040404040404040404040404040404010d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0020201010201
             Usage 070120c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c00405
+            Resume 0801060606060606060606060606060606060606060606060606060606060606060601050707070707070707070707070707070707070707070707070707070707070707
         "#]],
     );
 }
@@ -165,6 +172,9 @@ fn scheduler_to_node_encoding_is_stable() {
         FromScheduler::Services(Box::new(services())),
         FromScheduler::Secrets(Box::new(secrets())),
         FromScheduler::Time(Timestamp(7)),
+        FromScheduler::Drained(true),
+        FromScheduler::Rows(Box::new(Rows::Switches(vec![(HOST, None)]))),
+        FromScheduler::Tables(vec![(Table::Switches, TableChange::Removed)]),
     ];
     check(
         &messages,
@@ -182,6 +192,62 @@ fn scheduler_to_node_encoding_is_stable() {
             Services 0a01012050505050505050505050505050505050505050505050505050505050505050500101203030303030303030303030303030303030303030303030303030303030303030010a00000501037765620100fb901f0000000050010120505050505050505050505050505050505050505050505050505050505050505020c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c00100c0000201fbdb1b0404040404040404040404040404040404040404040404040404040404040404012030303030303030303030303030303030303030303030303030303030303030300a000000180a0000010a00000201010101010101
             Secrets 0b01205e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e02205e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e5e000107205f5f5f5f5f5f5f5f5f5f5f5f5f5f5f5f5f5f5f5f5f5f5f5f5f5f5f5f5f5f5f5f010165
             Time 0c07
+            Drained 0d01
+            Rows 0e0601104040404040404040404040404040404000
+            Tables 0f010602
+        "#]],
+    );
+}
+
+#[test]
+fn table_encoding_is_stable() {
+    let (service, network) =
+        (ServiceId::from_bytes([0x50; 32]), berth_model::NetworkId::from_bytes([0x30; 32]));
+    let tables = [
+        Table::Ranges,
+        Table::Frontends,
+        Table::Backends(service),
+        Table::Networks,
+        Table::Members(network),
+        Table::Ports,
+        Table::Switches,
+        Table::Addresses,
+    ];
+    check(
+        &tables,
+        &expect![[r#"
+            Ranges 00
+            Frontends 01
+            Backends 02205050505050505050505050505050505050505050505050505050505050505050
+            Networks 03
+            Members 04203030303030303030303030303030303030303030303030303030303030303030
+            Ports 05
+            Switches 06
+            Addresses 07
+        "#]],
+    );
+    check(
+        &tables.map(Rows::empty),
+        &expect![[r#"
+            Ranges 0000
+            Frontends 0100
+            Backends 0220505050505050505050505050505050505050505050505050505050505050505000
+            Networks 0300
+            Members 0420303030303030303030303030303030303030303030303030303030303030303000
+            Ports 0500
+            Switches 0600
+            Addresses 0700
+        "#]],
+    );
+    let digest = SetDigest([1; 32]);
+    let changes =
+        [TableChange::Changed(digest), TableChange::Replaced(digest), TableChange::Removed];
+    check(
+        &changes,
+        &expect![[r#"
+            Changed 000101010101010101010101010101010101010101010101010101010101010101
+            Replaced 010101010101010101010101010101010101010101010101010101010101010101
+            Removed 02
         "#]],
     );
 }

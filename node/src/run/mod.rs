@@ -345,16 +345,17 @@ async fn keep_gathering(
 ) {
     let mut clock = tokio::time::interval(FACTS_PERIOD);
     clock.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
-    let mut address = networks.address();
+    let (mut address, mut reset) = (networks.address(), None);
     loop {
         tokio::select! {
             _ = clock.tick() => {}
             // Report a new switch address at once, because the cell's networks depend on it.
             () = networks.wait_for_address_change(address) => {}
+            () = networks.wait_for_reset_change(reset) => {}
             () = safeguards.changed() => {}
             Ok(()) = problems.changed() => {}
         }
-        address = networks.address().or(address);
+        (address, reset) = (networks.address().or(address), networks.connections_reset());
         let facts;
         (collector, facts) = gather(collector).await;
         match facts {

@@ -10,8 +10,9 @@
 //! - Assignments from an earlier incarnation are rejected.
 //! - A later incarnation is followed only if an operator recovered the cell.
 
-use berth_model::assignment::{Assignment, AssignmentUpdate, UpdateError};
+use berth_model::assignment::{Assignment, AssignmentUpdate, HashedAssignment, UpdateError};
 use berth_model::session::Lineage;
+use berth_model::set_digest::SetDigest;
 use berth_model::{CellId, Generation, Incarnation};
 use berth_wire::codec;
 use berth_wire::planted::{self, Bug};
@@ -30,7 +31,7 @@ pub struct GenerationFloor {
 #[derive(Debug, Default)]
 pub struct GenerationCheck {
     floor: Option<GenerationFloor>,
-    held: Option<Assignment>,
+    held: Option<HashedAssignment>,
     /// The incarnation that an operator has ordered this host to leave.
     pub(super) left: Option<Incarnation>,
     /// Whether this host's answer to the cell's roll call has yet to be committed to the Raft log.
@@ -72,7 +73,11 @@ impl GenerationCheck {
     }
 
     pub fn held(&self) -> Option<Generation> {
-        self.held.as_ref().map(|assignment| assignment.generation)
+        self.held.as_ref().map(|assignment| assignment.get().generation)
+    }
+
+    pub(super) fn held_digest(&self) -> Option<SetDigest> {
+        self.held.as_ref().map(HashedAssignment::digest)
     }
 
     /// Returns the highest assignment generation applied, to be saved on disk. `None` until a
@@ -136,15 +141,14 @@ impl GenerationCheck {
             }
             self.held = None;
         }
-        let empty = Assignment::default();
-        let held = self.held.as_ref().unwrap_or(&empty);
-        let encode = |id: &_, order: &_| codec::encode(&(id, order));
-        match held.updated(update, encode) {
-            Ok(next) => {
+        let mut first = HashedAssignment::default();
+        let held = self.held.as_mut().unwrap_or(&mut first);
+        match held.apply(update, |id, order| codec::encode(&(id, order))) {
+            Ok(()) => {
+                let next = self.held.get_or_insert(first).get().clone();
                 if let Some(floor) = &mut self.floor {
                     floor.generation = next.generation;
                 }
-                self.held = Some(next.clone());
                 AssignmentVerdict::Obey(next)
             }
             Err(UpdateError::Older { held, .. }) => AssignmentVerdict::Older { floor: held },

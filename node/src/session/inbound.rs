@@ -2,9 +2,11 @@
 
 use super::generation_check::{AssignmentVerdict, WelcomeOutcome};
 use super::{AgentOrders, HEARTBEAT, Session, SessionState};
+use crate::networks::Networks;
 use actix::Context;
 use berth_model::auth::certificate::by_name;
 use berth_model::session::{FromNode, FromScheduler, Schedulers};
+use berth_model::tables::ReceivedTables;
 use std::sync::Arc;
 
 /// The number of unanswered heartbeats that is always tolerated, whatever timeout the leader
@@ -13,6 +15,10 @@ const MISSED_HEARTBEATS_MIN: u64 = 3;
 
 impl Session {
     pub(super) fn received(&mut self, message: FromScheduler, context: &mut Context<Self>) {
+        // An acknowledgement can wait behind large updates, which show just as well that the leader is alive.
+        if let SessionState::Registered { sequence, answered, .. } = &mut self.state {
+            *answered = *sequence;
+        }
         match message {
             FromScheduler::Welcome { cell, incarnation, silent_after_ms } => {
                 let SessionState::Registering { replica, link } = &self.state else {
@@ -65,11 +71,7 @@ impl Session {
                     self.apply_verdict(verdict);
                 }
             }
-            FromScheduler::Heard { sequence: acknowledged } => {
-                if let SessionState::Registered { answered, .. } = &mut self.state {
-                    *answered = acknowledged;
-                }
-            }
+            FromScheduler::Heard { .. } => {}
             FromScheduler::ReportKept { last } => {
                 let committed = self.outbox.acknowledge(last);
                 self.beats_without_commit = 0;
@@ -81,28 +83,33 @@ impl Session {
             }
             FromScheduler::Schedulers(schedulers) => self.update_schedulers(schedulers),
             FromScheduler::Time(time) => self.compare_clock(time),
+            FromScheduler::Drained(is_drained) => {
+                self.dependencies.networks.set_drained(is_drained)
+            }
             FromScheduler::Watch(watch) => self.watch(*watch),
-            FromScheduler::HostRanges(update) => {
-                if matches!(self.state, SessionState::Registered { .. }) {
-                    self.dependencies.networks.block_hosts(*update);
-                }
+            FromScheduler::HostRanges(_)
+            | FromScheduler::Services(_)
+            | FromScheduler::Secrets(_)
+            | FromScheduler::Directory(_)
+            | FromScheduler::Rows(_)
+            | FromScheduler::Tables(_)
+                if !matches!(self.state, SessionState::Registered { .. }) => {}
+            FromScheduler::Secrets(update) => self.pending_orders.update_secrets(*update),
+            FromScheduler::Rows(rows) => self.tables.push(*rows),
+            FromScheduler::Tables(commit) => {
+                self.dependencies.networks.update_tables(self.tables.commit(commit));
             }
-            FromScheduler::Services(update) => {
-                if matches!(self.state, SessionState::Registered { .. }) {
-                    self.dependencies.networks.update_services(*update);
-                }
-            }
-            FromScheduler::Secrets(update) => {
-                if matches!(self.state, SessionState::Registered { .. }) {
-                    self.pending_orders.update_secrets(*update);
-                }
-            }
-            FromScheduler::Directory(update) => {
-                if matches!(self.state, SessionState::Registered { .. }) {
-                    self.dependencies.networks.update_directory(*update);
-                }
-            }
+            FromScheduler::HostRanges(update) => self.without_tables().block_hosts(*update),
+            FromScheduler::Services(update) => self.without_tables().update_services(*update),
+            FromScheduler::Directory(update) => self.without_tables().update_directory(*update),
         }
+    }
+
+    /// Returns the network state for an update from a leader of an earlier release, after which the
+    /// digests of the tables no longer hold.
+    fn without_tables(&mut self) -> &Networks {
+        self.tables = ReceivedTables::default();
+        &self.dependencies.networks
     }
 
     /// Handles the commit of this host's roll call answer: the cell has recorded the host's runs,

@@ -4,6 +4,7 @@
 //! Guarantees:
 //! - The actor is notified once when the connection ends.
 //! - Dropping the actor's sender closes the connection.
+//! - A heartbeat overtakes the queued messages.
 //! - Messages are read only as fast as the actor accepts them.
 
 use super::route::{FIRST_WAIT, LONGEST_WAIT};
@@ -11,7 +12,7 @@ use super::{ConnectionEvent, ConnectionEventKind, Session};
 use actix::Addr;
 use berth_metrics::node::NodeMetrics;
 use berth_model::session::{
-    FromNode, FromScheduler, Lineage, MESSAGE_MAX, PROTOCOL_MAX, PROTOCOL_MIN,
+    FromNode, FromScheduler, Lineage, MESSAGE_MAX, PROTOCOL_MAX, PROTOCOL_MIN, RESUME_FEATURE,
 };
 use berth_node_base::error_chain::with_causes;
 use berth_node_base::randomness::jitter;
@@ -22,7 +23,7 @@ use berth_wire::tls::Tls;
 use futures_util::future::select_all;
 use std::net::SocketAddr;
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 /// Capacity of the queue of outgoing messages.
 const QUEUE: usize = 64;
@@ -31,6 +32,13 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 const HEAD_START: Duration = Duration::from_millis(250);
 /// The connection is dropped if a write to the scheduler blocks for this long.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The features in a scheduler's Hello.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Offer {
+    pub lineage: Option<Lineage>,
+    pub resumes: bool,
+}
 
 pub(super) async fn serve(
     tls: Tls,
@@ -41,19 +49,20 @@ pub(super) async fn serve(
 ) {
     let reason = match dial(&tls, &replicas, &metrics).await {
         Err(reason) => reason,
-        Ok((replica, (link, lineage))) => {
+        Ok((replica, (link, offer))) => {
             let (sender, receiver) = link.split();
             let (queue, messages) = mpsc::channel(QUEUE);
+            let (heartbeats, sequences) = watch::channel(0);
             let opened = ConnectionEvent {
                 attempt,
-                kind: ConnectionEventKind::Opened { replica, link: queue, lineage },
+                kind: ConnectionEventKind::Opened { replica, link: queue, heartbeats, offer },
             };
             if session.send(opened).await.is_err() {
                 return;
             }
             tokio::select! {
                 reason = read(receiver, attempt, &session) => reason,
-                reason = write(sender, messages) => reason,
+                reason = write(sender, messages, sequences) => reason,
             }
         }
     };
@@ -70,7 +79,7 @@ async fn dial(
     tls: &Tls,
     replicas: &[(u64, SocketAddr)],
     metrics: &NodeMetrics,
-) -> Result<(u64, (Link, Option<Lineage>)), String> {
+) -> Result<(u64, (Link, Offer)), String> {
     if let [(replica, address)] = replicas {
         return Ok((*replica, open(tls, *address).await?));
     }
@@ -93,12 +102,14 @@ async fn dial(
     Ok(first)
 }
 
-pub(super) async fn open(tls: &Tls, to: SocketAddr) -> Result<(Link, Option<Lineage>), String> {
+pub(super) async fn open(tls: &Tls, to: SocketAddr) -> Result<(Link, Offer), String> {
     let opening = async {
         let (mut link, _) = tls.connect(to, Role::Scheduler).await?;
         link.set_limit(MESSAGE_MAX);
         let (_, theirs) = link.exchange_hello(&hello()).await?;
-        Ok::<_, LinkError>((link, Lineage::from_features(&theirs.features)))
+        let resumes = theirs.features.iter().any(|feature| feature == RESUME_FEATURE);
+        let offer = Offer { lineage: Lineage::from_features(&theirs.features), resumes };
+        Ok::<_, LinkError>((link, offer))
     };
     match tokio::time::timeout(DIAL_TIMEOUT, opening).await {
         Ok(Ok(link)) => Ok(link),
@@ -133,8 +144,25 @@ async fn read(mut receiver: LinkReceiver, attempt: u64, session: &Addr<Session>)
     }
 }
 
-async fn write(mut sender: LinkSender, mut messages: mpsc::Receiver<FromNode>) -> String {
-    while let Some(message) = messages.recv().await {
+async fn next_message(
+    messages: &mut mpsc::Receiver<FromNode>,
+    heartbeats: &mut watch::Receiver<u64>,
+) -> Option<FromNode> {
+    tokio::select! {
+        biased;
+        Ok(()) = heartbeats.changed() => {
+            Some(FromNode::Heartbeat { sequence: *heartbeats.borrow_and_update() })
+        }
+        message = messages.recv() => message,
+    }
+}
+
+async fn write(
+    mut sender: LinkSender,
+    mut messages: mpsc::Receiver<FromNode>,
+    mut heartbeats: watch::Receiver<u64>,
+) -> String {
+    while let Some(message) = next_message(&mut messages, &mut heartbeats).await {
         match tokio::time::timeout(WRITE_TIMEOUT, sender.send(&message)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => return with_causes(&error),
@@ -144,4 +172,19 @@ async fn write(mut sender: LinkSender, mut messages: mpsc::Receiver<FromNode>) -
     // The actor has abandoned this connection, so a failure to close it cleanly does not matter.
     let _ = tokio::time::timeout(WRITE_TIMEOUT, sender.close()).await;
     "closed by this node".into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[actix_rt::test]
+    async fn heartbeat_overtakes_a_full_queue() {
+        let ((queue, mut messages), (beats, mut sequences)) = (mpsc::channel(1), watch::channel(0));
+        queue.try_send(FromNode::Usage(Vec::new())).unwrap();
+        beats.send_replace(3);
+        for expected in [FromNode::Heartbeat { sequence: 3 }, FromNode::Usage(Vec::new())] {
+            assert_eq!(next_message(&mut messages, &mut sequences).await, Some(expected));
+        }
+    }
 }

@@ -44,7 +44,8 @@ use berth_model::Fact;
 use berth_model::auth::certificate::by_name;
 use berth_model::cluster::host::HostFacts;
 use berth_model::session::Lineage;
-use berth_model::session::{FromNode, FromScheduler, Schedulers};
+use berth_model::session::{FromNode, FromScheduler, HeldState, Schedulers};
+use berth_model::tables::ReceivedTables;
 use berth_node_base::randomness::jitter;
 use berth_wire::tls::Tls;
 use orders::PendingOrders;
@@ -109,7 +110,12 @@ pub(crate) struct ConnectionEvent {
 
 #[derive(Debug)]
 pub(crate) enum ConnectionEventKind {
-    Opened { replica: u64, link: mpsc::Sender<FromNode>, lineage: Option<Lineage> },
+    Opened {
+        replica: u64,
+        link: mpsc::Sender<FromNode>,
+        heartbeats: watch::Sender<u64>,
+        offer: link::Offer,
+    },
     Received(Box<FromScheduler>),
     Ended(String),
 }
@@ -123,6 +129,9 @@ pub struct Session {
     generation_check: GenerationCheck,
     /// The lineage in the connected scheduler's Hello.
     offered: Option<Lineage>,
+    tables: ReceivedTables,
+    /// Takes the sequence number of each heartbeat to the current connection.
+    heartbeats: watch::Sender<u64>,
     outbox: Outbox,
     state: SessionState,
     /// Sequence number of the current connection attempt.
@@ -171,6 +180,8 @@ impl Session {
                 route,
                 generation_check,
                 offered: None,
+                tables: ReceivedTables::default(),
+                heartbeats: watch::Sender::new(0),
                 outbox: Outbox::default(),
                 state: SessionState::Waiting,
                 attempt: 0,
@@ -220,7 +231,13 @@ impl Session {
         self.dial(context);
     }
 
-    fn opened(&mut self, replica: u64, link: mpsc::Sender<FromNode>, context: &mut Context<Self>) {
+    fn opened(
+        &mut self,
+        replica: u64,
+        link: mpsc::Sender<FromNode>,
+        resumes: bool,
+        context: &mut Context<Self>,
+    ) {
         self.route.answered(replica);
         // A scheduler with which this host has registered would count it as its own.
         if let (Some(offered), Ok(cell)) =
@@ -233,7 +250,15 @@ impl Session {
             facts: Box::new(self.facts.clone()),
             held: self.generation_check.held(),
         };
-        if link.try_send(register).is_err() {
+        let held = HeldState {
+            assignment: self
+                .generation_check
+                .held_digest()
+                .filter(|_| self.pending_orders.has_all_secrets()),
+            tables: self.tables.resume(),
+        };
+        let resume = resumes.then(|| FromNode::Resume(Box::new(held)));
+        if !resume.into_iter().chain([register]).all(|message| link.try_send(message).is_ok()) {
             return self.reconnect("connection closed before registration", context);
         }
         self.sent_facts = Some(self.facts.clone());
@@ -297,7 +322,7 @@ impl Session {
         if let Some(reason) = self.resync_reason.take() {
             self.send(FromNode::WholeWanted { reason });
         }
-        if let SessionState::Registered { link, sequence, answered, missed_heartbeats_max } =
+        if let SessionState::Registered { sequence, answered, missed_heartbeats_max, .. } =
             &mut self.state
         {
             if sequence.saturating_sub(*answered) >= *missed_heartbeats_max {
@@ -306,7 +331,7 @@ impl Session {
                 return self.reconnect("the leader is unresponsive", context);
             }
             *sequence += 1;
-            if link.try_send(FromNode::Heartbeat { sequence: *sequence }).is_ok() {
+            if self.heartbeats.send(*sequence).is_ok() {
                 self.dependencies.metrics.heartbeats.inc();
             }
         }
@@ -344,9 +369,9 @@ impl Handler<ConnectionEvent> for Session {
             return;
         }
         match event.kind {
-            ConnectionEventKind::Opened { replica, link, lineage } => {
-                self.offered = lineage;
-                self.opened(replica, link, context);
+            ConnectionEventKind::Opened { replica, link, heartbeats, offer } => {
+                (self.offered, self.heartbeats) = (offer.lineage, heartbeats);
+                self.opened(replica, link, offer.resumes, context);
             }
             ConnectionEventKind::Received(message) => self.received(*message, context),
             ConnectionEventKind::Ended(reason) => self.reconnect(&reason, context),

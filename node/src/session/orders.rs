@@ -30,6 +30,8 @@ pub(super) struct PendingOrders {
     secrets: Deliveries,
     /// Whether the agent lacks `secrets`. They precede the next assignment.
     has_new_secrets: bool,
+    /// Whether `secrets` are for an assignment that has not arrived yet.
+    are_secrets_ahead: bool,
 }
 
 impl PendingOrders {
@@ -38,6 +40,7 @@ impl PendingOrders {
     pub fn send(&mut self, agent: &Mailbox<AgentOrders>, mut orders: AgentOrders) {
         if let AgentOrders::Obey { first, .. } = &mut orders {
             *first |= matches!(self.orders, Some(AgentOrders::Obey { first: true, .. }));
+            self.are_secrets_ahead = false;
         }
         self.orders = Some(orders);
         self.retry(agent);
@@ -45,7 +48,13 @@ impl PendingOrders {
 
     pub fn update_secrets(&mut self, update: SecretsUpdate) {
         update.apply(&mut self.secrets);
-        self.has_new_secrets = true;
+        (self.has_new_secrets, self.are_secrets_ahead) = (true, true);
+    }
+
+    /// Whether the node has the data of every secret and config of its assignment. A new leader sends none
+    /// to a node whose assignment is current, so otherwise the node must not offer its assignment.
+    pub fn has_all_secrets(&self) -> bool {
+        !self.are_secrets_ahead && self.secrets.values().all(Result::is_ok)
     }
 
     pub fn retry(&mut self, agent: &Mailbox<AgentOrders>) {

@@ -33,7 +33,8 @@ pub async fn order_rejoin(
     scheduler: SocketAddr,
     state_directory: &Path,
 ) -> io::Result<bool> {
-    let (_, lineage) = link::open(tls, scheduler).await.map_err(io::Error::other)?;
+    let (_, link::Offer { lineage, .. }) =
+        link::open(tls, scheduler).await.map_err(io::Error::other)?;
     let unknown = "the scheduler has no cell yet, or runs an earlier release; upgrade it first";
     let to = lineage.ok_or_else(|| io::Error::other(unknown))?.incarnation;
     let Some(floor) = FLOOR.load(state_directory)? else { return Ok(false) };

@@ -12,8 +12,8 @@ pub(super) enum SessionState {
     },
     Registered {
         link: mpsc::Sender<FromNode>,
-        /// Sequence number of the last heartbeat sent. `answered` is that of the last heartbeat
-        /// acknowledged.
+        /// Sequence number of the last heartbeat sent. `answered` was its value at the leader's
+        /// last message.
         sequence: u64,
         answered: u64,
         /// Number of unanswered heartbeats after which the leader counts as unresponsive.

@@ -230,6 +230,60 @@ async fn network_directory_update_is_applied_before_following_assignment() {
 }
 
 #[actix_rt::test]
+async fn node_offers_only_the_digests_of_state_that_it_has_applied() {
+    use berth_model::secret::{Plaintext, SecretsUpdate};
+    use berth_model::set_digest::SetDigest;
+    use berth_model::tables::{Rows, Table, TableChange};
+    let fixture = Fixture::new(1).await;
+    let mut networks = None;
+    let _node = fixture.node_with(|context| networks = Some(context.networks.clone()));
+    let session = async |messages: Vec<FromScheduler>| {
+        let (tcp, _) = fixture.listeners[0].accept().await.unwrap();
+        let (mut link, _) = fixture.scheduler.accept(tcp, &[Role::Node]).await.unwrap();
+        let mut hello = link::hello();
+        hello.features.push(berth_model::session::RESUME_FEATURE.to_owned());
+        link.hello(&hello).await.unwrap();
+        let FromNode::Resume(held) = next(&mut link).await else { panic!("no Resume") };
+        assert!(matches!(next(&mut link).await, FromNode::Register { .. }));
+        let (incarnation, silent_after_ms) = (Incarnation(0), 600_000);
+        let welcome = FromScheduler::Welcome { cell: CELL, incarnation, silent_after_ms };
+        let end = FromScheduler::Redirect { leader: Some(1) };
+        for message in [vec![welcome], messages, vec![end]].concat() {
+            link.send(&message).await.unwrap();
+        }
+        while let Ok(Some(_)) = link.receive::<FromNode>().await {}
+        (held.assignment.is_some(), Vec::from_iter(held.tables))
+    };
+    let at = SwitchAddress { address: ([127, 0, 0, 1], 1).into(), key: [3; 32] };
+    let host = |n| berth_model::HostId::from_bytes([n; 16]);
+    let rows = |n| FromScheduler::Rows(Box::new(Rows::Switches(vec![(host(n), Some(at))])));
+    let commit = |change| FromScheduler::Tables(vec![(Table::Switches, change)]);
+    let [first, second] = [1, 2].map(|n| SetDigest([n; 32]));
+
+    let assigned = update(None, &assignment(1, &[1]));
+    let cut_off = vec![rows(1), commit(TableChange::Replaced(first)), assigned, rows(2)];
+    assert_eq!(session(cut_off).await, (false, Vec::new()));
+    let resumed = session(vec![rows(3), commit(TableChange::Changed(second))]).await;
+    assert_eq!(resumed, (true, vec![(Table::Switches, first)]));
+    assert_eq!(networks.unwrap().directory().hosts, [(host(1), at), (host(3), at)].into());
+    let of_earlier_release = vec![FromScheduler::Directory(Box::default())];
+    assert_eq!(session(of_earlier_release).await, (true, vec![(Table::Switches, second)]));
+    assert_eq!(session(Vec::new()).await, (true, Vec::new()));
+
+    // The assignment is offered only with all of its secrets.
+    let secrets = |delivery| {
+        let id = berth_model::SecretId::from_bytes([1; 32]);
+        let update = SecretsUpdate { needed: [id].into(), added: [(id, delivery)].into() };
+        FromScheduler::Secrets(Box::new(update))
+    };
+    let assigned = |generation| update(None, &assignment(generation, &[1]));
+    session(vec![secrets(Err("no key".to_owned())), assigned(2)]).await;
+    assert!(!session(vec![secrets(Ok(Plaintext::new(b"data")))]).await.0);
+    assert!(!session(vec![assigned(3)]).await.0);
+    assert!(session(Vec::new()).await.0);
+}
+
+#[actix_rt::test]
 async fn follower_redirects_node_to_leader() {
     let fixture = Fixture::new(3).await;
     let _node = fixture.node();
@@ -374,19 +428,21 @@ async fn host_facts_are_sent_only_when_changed() {
 }
 
 #[actix_rt::test]
-async fn node_reconnects_when_leader_stops_answering_heartbeats() {
+async fn node_reconnects_only_when_leader_sends_neither_acknowledgements_nor_updates() {
     let fixture = Fixture::new(1).await;
     let mut node = fixture.node();
     let (mut link, _) = fixture.accept_node(1).await;
     let incarnation = Incarnation(0);
     let welcome = FromScheduler::Welcome { cell: CELL, incarnation, silent_after_ms: 3000 };
     link.send(&welcome).await.unwrap();
-    // Acknowledge the first four heartbeats, then stop responding without closing the connection.
+    // Acknowledge one heartbeat and send updates, then stop responding without closing the connection.
     let mut beats = 0;
     while let Some(FromNode::Heartbeat { sequence }) = link.receive().await.unwrap_or(None) {
         beats = sequence;
-        if sequence <= 4 {
-            link.send(&FromScheduler::Heard { sequence }).await.unwrap();
+        match sequence {
+            1 => link.send(&FromScheduler::Heard { sequence }).await.unwrap(),
+            2..=4 => link.send(&FromScheduler::Directory(Box::default())).await.unwrap(),
+            _ => {}
         }
     }
     assert_eq!(beats, 7);

@@ -69,8 +69,9 @@ async fn scan(context: &StreamContext, datastore: Arc<Datastore>) -> io::Result<
     }
     blocking(move || {
         disks.extend(deltas(&datastore, is_simulated)?);
-        disks
-            .extend(directories(&datastore.path.join("images"))?.into_iter().map(FoundDisk::Image));
+        for id in directories(&datastore.path.join("images"))? {
+            disks.extend(datastore.base(id).try_exists()?.then_some(FoundDisk::Image(id)));
+        }
         check_mounted(&datastore).map(|()| disks)
     })
     .await

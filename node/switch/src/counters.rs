@@ -66,6 +66,8 @@ mod tests {
             DropReason::Fragment,
             DropReason::Full,
             DropReason::Refused,
+            DropReason::ConnectionLimit,
+            DropReason::BufferLimit,
         ];
         losses.into_iter().for_each(|reason| counters.dropped(reason));
         SWITCH_WAYS.iter().for_each(|way| counters.passed(way));

@@ -12,7 +12,7 @@ use super::driver::Driver;
 use super::external::Uplinks;
 use super::fabric::packet_filter::PacketFilter;
 use super::fabric::{self, AcceptedFrame, DropReason, Fabric, FrameRoute, NicPolicy};
-use super::gateway::{Gateway, NOTICE_ETHERTYPE, Origin};
+use super::gateway::{Gateway, NOTICE_ETHERTYPE, OFFER_ETHERTYPE, Origin, WITHDRAWAL_ETHERTYPE};
 use super::migration::{Backlog, Migrations, Mirror, Received};
 use super::offload;
 use super::state::Counts;
@@ -200,6 +200,29 @@ impl Datapath {
         self.dispatch(&fabric, None, AcceptedFrame { network, frame, routes: vec![route] });
     }
 
+    /// Like [`Self::to_guest`], for a TCP packet of any size whose checksums are not valid.
+    pub fn tcp_to_guest(&self, network: NetworkId, to: Ipv4Addr, packet: &[u8]) {
+        let fabric = self.fabric();
+        let Some((route, mac)) = fabric.route_to(network, to) else {
+            return self.count_drop(DropReason::Receiver);
+        };
+        let send = |frame: Vec<u8>| {
+            #[cfg(test)]
+            if self.test_sink.is_some() {
+                return self.to_guest(network, to, fabric::packet(&frame).unwrap());
+            }
+            self.dispatch(
+                &fabric,
+                None,
+                AcceptedFrame { network, frame, routes: vec![route.clone()] },
+            );
+        };
+        let frame = fabric::framed(packet, GATEWAY_MAC, mac);
+        if let Err(reason) = offload::finish(frame, mtu_of(&fabric, network), send) {
+            self.count_drop(reason);
+        }
+    }
+
     /// Sends an IP packet from a local guest to the gateway of another host.
     pub fn to_gateway(&self, host: &SwitchAddress, network: NetworkId, packet: &[u8]) {
         #[cfg(test)]
@@ -214,8 +237,8 @@ impl Datapath {
             return self.count_drop(DropReason::Address);
         };
         let frame = fabric::framed(packet, mac, GATEWAY_MAC);
-        let mtu = fabric.state().directory.networks.get(&network).map_or(MTU, |it| it.mtu);
-        if let Err(reason) = offload::fit(&frame, mtu, |frame| self.to_host(host, network, frame)) {
+        let send = |frame| self.to_host(host, network, frame);
+        if let Err(reason) = offload::fit(&frame, mtu_of(&fabric, network), send) {
             self.count_drop(reason);
         }
     }
@@ -345,6 +368,15 @@ impl Datapath {
             gateway().iter().for_each(|gateway| gateway.receive_notice(&host, network, notice));
             return;
         }
+        if let Some((network, offer)) = fabric.parse_notice(OFFER_ETHERTYPE, network, &frame) {
+            gateway().iter().for_each(|gateway| gateway.receive_offer(&host, network, offer));
+            return;
+        }
+        if let Some((network, notice)) = fabric.parse_notice(WITHDRAWAL_ETHERTYPE, network, &frame)
+        {
+            gateway().iter().for_each(|gateway| gateway.receive_withdrawal(&host, network, notice));
+            return;
+        }
         match fabric.forward_from_host(&sending_host, network, frame) {
             Ok(accepted) => {
                 if accepted.is_from_gateway()
@@ -470,6 +502,10 @@ impl BroadcastAllowance {
         self.used += 1;
         self.used <= BROADCASTS_MAX
     }
+}
+
+fn mtu_of(fabric: &Fabric, network: NetworkId) -> u16 {
+    fabric.state().directory.networks.get(&network).map_or(MTU, |it| it.mtu)
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -112,6 +112,10 @@ pub enum DropReason {
     Full,
     /// The VM runs as another user, and this process lacks permission to send to it.
     Refused,
+    /// The VM may open no more flows through the gateway.
+    ConnectionLimit,
+    /// The VM's connections through the gateway have no buffer memory left.
+    BufferLimit,
 }
 
 impl Fabric {
@@ -533,6 +537,8 @@ impl DropReason {
             DropReason::Fragment => "fragment",
             DropReason::Full => "full",
             DropReason::Refused => "refused",
+            DropReason::ConnectionLimit => "connection_limit",
+            DropReason::BufferLimit => "buffer_limit",
         }
     }
 }

@@ -51,7 +51,7 @@ use dns::DnsServer;
 use driver::Driver;
 use external::Uplinks;
 use fabric::Fabric;
-use gateway::{Gateway, PublishOptions};
+use gateway::{Gateway, Limits, PublishOptions};
 use kernel::KernelDriver;
 use serde::{Deserialize, Serialize};
 use sockets::SocketDriver;
@@ -59,6 +59,7 @@ use state_file::SwitchStateFile;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
+use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -99,6 +100,13 @@ pub struct Options {
     /// External networks, by their names in the node's `networks` setting.
     #[serde(default)]
     pub uplinks: BTreeMap<String, UplinkOptions>,
+    /// Maximum number of TCP connections of one container through this host's gateway.
+    pub container_connections: Option<NonZeroU32>,
+    /// Memory for the data in flight on those connections, in MiB.
+    pub container_buffers_mib: Option<NonZeroU32>,
+    /// Number of threads for the gateway's TCP connections, beside the thread that forwards frames.
+    #[serde(default)]
+    pub gateway_threads: u8,
 }
 
 /// How this host reaches an external network. Set one of the fields.
@@ -170,6 +178,17 @@ impl Options {
         match &self.publish_namespace {
             Some(namespace) => absolute("publish_namespace", namespace),
             None => Ok(()),
+        }
+    }
+
+    fn limits(&self) -> Limits {
+        let (default, size) = (Limits::default(), |it: NonZeroU32| it.get() as usize);
+        Limits {
+            connections: self.container_connections.map_or(default.connections, size),
+            buffer_bytes: self
+                .container_buffers_mib
+                .map_or(default.buffer_bytes, |it| size(it) << 20),
+            threads: self.gateway_threads.into(),
         }
     }
 }
@@ -297,7 +316,8 @@ impl Switch {
             namespace: options.publish_namespace.clone(),
             own_ports: options.own_ports.clone(),
         };
-        let gateway = Gateway::new(Arc::clone(&datapath), DnsServer::new(), publishing);
+        let gateway =
+            Gateway::new(Arc::clone(&datapath), DnsServer::new(), publishing, options.limits());
         datapath.set_gateway(&gateway);
         let own = tunnel.as_ref().map(|tunnel| tunnel.own());
         let vxlan = options.vxlan.filter(|_| kernel_error.is_none());
@@ -308,6 +328,7 @@ impl Switch {
             own_ports: options.own_ports.clone(),
             publish_namespace: options.publish_namespace.clone(),
             has_services: true,
+            resets_connections: true,
         };
         let dhcp_leases = DhcpLeases::new(uplinks);
         let mut switch =
@@ -359,6 +380,10 @@ impl Switch {
                 self.state_file.apply_services(*update);
                 self.apply_state();
                 self.count()
+            }
+            ToSwitch::Release => {
+                let (reset, moving) = self.gateway.release();
+                FromSwitch::Released { reset, moving }
             }
             ToSwitch::Lease { word: socket_id, slot } => {
                 self.dhcp_leases.answer(&self.datapath.fabric(), socket_id, slot)

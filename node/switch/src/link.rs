@@ -1,6 +1,6 @@
 //! The node's client for the switch, which keeps the switch's network state up to date.
 
-use super::state::SERVICES_PROTOCOL;
+use super::state::{RELEASE_PROTOCOL, SERVICES_PROTOCOL};
 use super::{Configuration, FromSwitch, NetworkState, SwitchInfo, ToSwitch, hello, socket};
 use berth_metrics::node::NodeMetrics;
 use berth_model::Generation;
@@ -40,6 +40,9 @@ pub struct SwitchStatus {
     pub uses: Option<Arc<NetworkState>>,
     /// The details that the switch reported about itself. `None` while disconnected.
     pub introduction: Option<SwitchInfo>,
+    /// The number of connections that the switch has reset since the host was drained. `None` until it
+    /// relays nothing more for the VMs that have left.
+    pub connections_reset: Option<u64>,
 }
 
 impl SwitchStatus {
@@ -59,8 +62,10 @@ struct SwitchClient {
     metrics: NodeMetrics,
     /// The last logged connection error, kept to avoid logging it repeatedly.
     last_error: Option<String>,
-    /// Whether the connected switch accepts the messages for services.
-    has_services: bool,
+    /// The protocol version of the connected switch.
+    protocol: u16,
+    /// The number of connections that were reset since the host was drained.
+    reset: u64,
 }
 
 /// Keeps the switch in sync with the desired network state, and publishes the switch's status.
@@ -81,7 +86,8 @@ pub async fn run_switch_client(
         pending_leases: Vec::new(),
         metrics,
         last_error: None,
-        has_services: false,
+        protocol: 0,
+        reset: 0,
     };
     let mut clock = interval(PERIOD);
     loop {
@@ -111,12 +117,15 @@ impl SwitchClient {
     /// the agreed version, so each attempt offers only one.
     async fn connect(&mut self, path: &Path) -> Result<ControlLink, ControlError> {
         let only = |version| Hello { protocol_min: version, protocol_max: version, ..hello() };
-        let connected = ControlLink::connect(path, &only(SERVICES_PROTOCOL)).await;
-        self.has_services = connected.is_ok();
-        if matches!(connected, Err(ControlError::Hello(_))) {
-            return ControlLink::connect(path, &only(hello().protocol_min)).await;
+        self.protocol = hello().protocol_max;
+        loop {
+            match ControlLink::connect(path, &only(self.protocol)).await {
+                Err(ControlError::Hello(_)) if self.protocol > hello().protocol_min => {
+                    self.protocol -= 1
+                }
+                connected => return connected,
+            }
         }
-        connected
     }
 
     async fn run_connection(
@@ -141,6 +150,7 @@ impl SwitchClient {
                 };
                 current = next;
             }
+            self.release(&mut link, current.state.is_drained).await?;
             tokio::select! {
                 changed = self.desired.changed() => if changed.is_err() {
                     return Ok(());
@@ -162,7 +172,9 @@ impl SwitchClient {
     ) -> Result<Option<Configuration>, ControlError> {
         // Send the services first, so that a backend that has migrated away has its new location
         // before its network is removed.
-        if self.has_services && !Arc::ptr_eq(&state.services, &current.state.services) {
+        if self.protocol >= SERVICES_PROTOCOL
+            && !Arc::ptr_eq(&state.services, &current.state.services)
+        {
             for update in state.services_since(&current.state.services) {
                 self.apply_response(link.ask(&ToSwitch::ChangeServices(Box::new(update))).await?);
             }
@@ -180,11 +192,32 @@ impl SwitchClient {
                 | FromSwitch::Holds(_)
                 | FromSwitch::Reached(_)
                 | FromSwitch::Leased { .. }
+                | FromSwitch::Released { .. }
                 | FromSwitch::Services(_)) => self.apply_response(answer),
             }
         }
         self.status.send_modify(|status| status.uses = Some(Arc::clone(&state)));
         Ok(Some(Configuration { generation, state }))
+    }
+
+    /// Has the switch of a drained host close the flows of the VMs that have left.
+    async fn release(
+        &mut self,
+        link: &mut ControlLink,
+        is_drained: bool,
+    ) -> Result<(), ControlError> {
+        let total = if !is_drained || self.protocol < RELEASE_PROTOCOL {
+            self.reset = 0;
+            None
+        } else if let FromSwitch::Released { reset, moving } = link.ask(&ToSwitch::Release).await? {
+            self.reset += reset;
+            (moving == 0).then_some(self.reset)
+        } else {
+            None
+        };
+        self.status
+            .send_if_modified(|it| std::mem::replace(&mut it.connections_reset, total) != total);
+        Ok(())
     }
 
     /// Fetches the switch's current state and generation.
@@ -193,7 +226,7 @@ impl SwitchClient {
         let Some(generation) = self.fetch(link, ToSwitch::Tell, &mut state).await? else {
             return Ok(Configuration::default());
         };
-        if self.has_services {
+        if self.protocol >= SERVICES_PROTOCOL {
             self.fetch(link, ToSwitch::ListServices, &mut state).await?;
         }
         self.record_generation(generation);
@@ -219,6 +252,7 @@ impl SwitchClient {
                 FromSwitch::Kept { .. }
                 | FromSwitch::Refused { .. }
                 | FromSwitch::Reached(_)
+                | FromSwitch::Released { .. }
                 | FromSwitch::Leased { .. } => {
                     self.apply_response(answer);
                     return Ok(None);
@@ -247,6 +281,7 @@ impl SwitchClient {
                 | FromSwitch::Holds(_)
                 | FromSwitch::Kept { .. }
                 | FromSwitch::Reached(_)
+                | FromSwitch::Released { .. }
                 | FromSwitch::Services(_) => at += 1,
             }
         }
@@ -269,12 +304,19 @@ impl SwitchClient {
                 tracing::warn!(reason, "the switch rejected a request")
             }
             FromSwitch::Reached(introduction) => {
-                let introduction = SwitchInfo { has_services: self.has_services, ..introduction };
+                let introduction = SwitchInfo {
+                    has_services: self.protocol >= SERVICES_PROTOCOL,
+                    resets_connections: self.protocol >= RELEASE_PROTOCOL,
+                    ..introduction
+                };
                 self.status.send_modify(|status| status.introduction = Some(introduction));
             }
-            // Ignore state chunks and DHCP leases here, because they are expected only in response
+            // Ignore these here, because they are expected only in response
             // to specific requests.
-            FromSwitch::Told(_) | FromSwitch::Services(_) | FromSwitch::Leased { .. } => {}
+            FromSwitch::Told(_)
+            | FromSwitch::Services(_)
+            | FromSwitch::Leased { .. }
+            | FromSwitch::Released { .. } => {}
         }
     }
 

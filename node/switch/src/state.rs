@@ -13,6 +13,8 @@ use std::sync::Arc;
 
 /// The first protocol version that has the messages for services.
 pub const SERVICES_PROTOCOL: u16 = 3;
+/// The first protocol version that has [`ToSwitch::Release`].
+pub const RELEASE_PROTOCOL: u16 = 4;
 
 /// The network configuration that the node sends to its switch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,6 +34,9 @@ pub struct NetworkState {
     /// Sent and stored separately, so that the encoding of the other fields stays as released.
     #[serde(skip)]
     pub services: Arc<ServiceDirectory>,
+    /// Whether a drain has emptied the host. It stays in the node, which then repeats [`ToSwitch::Release`].
+    #[serde(skip)]
+    pub is_drained: bool,
 }
 
 /// One VM's connection to the switch, with all of its NICs.
@@ -92,6 +97,9 @@ pub enum ToSwitch {
     /// Changes the service directory, and keeps the generation. The response is `Kept`. Requires
     /// protocol version 3.
     ChangeServices(Box<ServiceDirectoryUpdate>),
+    /// Closes the flows that VMs opened before they left this host. The response is `Released`.
+    /// Requires protocol version 4.
+    Release,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -118,6 +126,11 @@ pub enum FromSwitch {
     },
     /// One part of the switch's service directory, as a change to an empty directory.
     Services(Box<ServiceDirectoryUpdate>),
+    /// `reset` TCP connections were reset. `moving` flows were kept, because another host is taking them over.
+    Released {
+        reset: u64,
+        moving: u64,
+    },
 }
 
 /// The details of a switch that its node reports to the cell.
@@ -136,6 +149,9 @@ pub struct SwitchInfo {
     /// Whether the switch balances services. The node derives this from the protocol version.
     #[serde(skip)]
     pub has_services: bool,
+    /// Whether the switch accepts [`ToSwitch::Release`], likewise.
+    #[serde(skip)]
+    pub resets_connections: bool,
 }
 
 /// Frame counters since the switch started, and current gauges.
@@ -157,5 +173,5 @@ pub struct Counts {
 
 /// The handshake message. Protocol version 1 is not accepted, because it has no networks.
 pub fn hello() -> Hello {
-    Hello { protocol_min: 2, protocol_max: SERVICES_PROTOCOL, ..crate::control::hello() }
+    Hello { protocol_min: 2, protocol_max: RELEASE_PROTOCOL, ..crate::control::hello() }
 }

@@ -20,6 +20,9 @@ pub fn options(directory: &Path) -> Options {
         state_directory: directory.to_owned(),
         tunnel: None,
         publish_namespace: None,
+        container_connections: None,
+        container_buffers_mib: None,
+        gateway_threads: 0,
         own_ports: own_ports(),
         vxlan: None,
         uplinks: BTreeMap::new(),
@@ -272,8 +275,8 @@ async fn client_gets_dhcp_lease_from_older_switch_and_sends_it_no_services() {
                 ToSwitch::Count | ToSwitch::Change(_) => {
                     FromSwitch::Kept { generation: Generation(0), counts: Counts::default() }
                 }
-                ToSwitch::ListServices | ToSwitch::ChangeServices(_) => {
-                    panic!("protocol version 2 has no services")
+                ToSwitch::ListServices | ToSwitch::ChangeServices(_) | ToSwitch::Release => {
+                    panic!("protocol version 2 has no {message:?}")
                 }
                 ToSwitch::Lease { word, slot } => {
                     assert_eq!((word.as_str(), slot), ("2", 1));

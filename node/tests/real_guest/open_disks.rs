@@ -6,8 +6,9 @@ use berth_model::VolumeState;
 use berth_node_hypervisor::{DiskExport, LaunchError, OpenDisk, PIECE, VolumeDisk};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 
-/// A script that overwrites one file continuously, and a second file once for each line of input.
-const WRITER: &str = "write() { dd if=/dev/urandom of=/data/$1 bs=1M count=4 conv=notrunc 2> /dev/null; \
+/// A script that writes one file once, overwrites another continuously, and a third once for each line of input.
+const WRITER: &str = "yes | head -c 12000000 > /data/unchanged; \
+                      write() { dd if=/dev/urandom of=/data/$1 bs=1M count=4 conv=notrunc 2> /dev/null; \
                       sync; }; (while true; do write a; done) & \
                       while read line; do write b; echo written; done";
 
@@ -119,7 +120,8 @@ async fn check_backups(host: &mut Host) {
     let mut writer = Writer::start(host).await;
     let volume = writer.disk.volume.id;
     let open = writer.open().await;
-    let (mut copy, mut copies) = (Vec::new(), Vec::new());
+    // The first backup reads the allocated ones of the 16 chunks, and the second only the changed ones.
+    let (mut copy, mut copies, mut counts) = (Vec::new(), Vec::new(), vec![16]);
     for (name, base) in [("a", None), ("b", Some("vault/a"))] {
         let bitmap = format!("vault/{name}");
         let work = async {
@@ -129,8 +131,8 @@ async fn check_backups(host: &mut Host) {
         };
         let mut export = writer.handle.with_frozen(volume, work).await.unwrap();
         writer.write_and_wait().await;
-        let count = update(&mut copy, &mut *export).await;
-        assert_eq!(count == 16, base.is_none(), "{count} chunks were read for {name}");
+        counts.push(update(&mut copy, &mut *export).await);
+        assert!(counts.is_sorted_by(|one, next| one > next), "chunks that were read: {counts:?}");
         copies.push((name, copy.clone()));
         open.hide(&[]).await.unwrap();
         writer.write_and_wait().await;
@@ -143,7 +145,7 @@ async fn check_backups(host: &mut Host) {
     assert!(text.contains("is in use"), "{text}");
     assert_eq!(bitmaps(&*open).await, [bitmap("vault/a", true), bitmap("vault/b", true)]);
     let mut export = open.show("vault/c", Some("vault/b")).await.unwrap();
-    assert!(update(&mut copy, &mut *export).await < 16);
+    assert!(update(&mut copy, &mut *export).await < counts[1]);
     drop(export);
     open.hide(&["vault/a".to_owned(), "vault/b".to_owned()]).await.unwrap();
     assert_eq!(bitmaps(&*open).await, [bitmap("vault/c", true)]);

@@ -13,18 +13,59 @@ use berth_model::mobility::MigrationMode;
 use berth_model::recovery::KEEPS_DISKS_LABEL;
 use berth_model::replaced_disk::{HAS_DELTA_LABEL, KEEP_EPOCH};
 use berth_model::{
-    Assignment, ContainerId, ContainerVm, DatastoreId, Epoch, Generation, HostId, NumaNodes,
-    RunOrder, VmOrder, VmState, Want,
+    Assignment, ContainerId, ContainerSpec, ContainerVm, DatastoreId, Epoch, Generation, HostId,
+    NumaNodes, RunOrder, VmOrder, VmState, Want,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 const SIGKILL: u8 = 9;
 
+/// The specs in a host's last assignment. Reusing one saves a copy, and makes its comparison free.
+#[derive(Default)]
+pub struct SpecCache(BTreeMap<ContainerId, CachedSpec>);
+
+struct CachedSpec {
+    stored: Arc<ContainerSpec>,
+    /// Whether the container VM is privileged, and whether it requires its delta disk.
+    marks: [bool; 2],
+    built: Arc<ContainerSpec>,
+}
+
+impl SpecCache {
+    fn spec_of(&mut self, fleet: &Fleet, vm: &ContainerVm) -> Arc<ContainerSpec> {
+        let marks = [vm.extension.privileged(), fleet.requires_delta(vm)];
+        let is_current = |it: &&CachedSpec| {
+            Arc::ptr_eq(&it.stored, &vm.spec)
+                && it.marks == marks
+                && fleet.has_current_networks(vm, &it.built)
+        };
+        if let Some(cached) = self.0.get(&vm.id).filter(is_current) {
+            debug_assert_eq!(cached.built, build_spec(fleet, vm));
+            return Arc::clone(&cached.built);
+        }
+        let built = build_spec(fleet, vm);
+        // The state of a volume changes without the spec.
+        if vm.spec.all_volumes().next().is_none() {
+            self.0.insert(
+                vm.id,
+                CachedSpec { stored: Arc::clone(&vm.spec), marks, built: Arc::clone(&built) },
+            );
+        }
+        built
+    }
+}
+
 /// Returns the complete assignment of `host`. The fleet's log index becomes its generation.
 pub fn assignment_for(fleet: &Fleet, host: HostId) -> Assignment {
+    assignment_with(fleet, host, &mut SpecCache::default())
+}
+
+/// Like [`assignment_for`], but reuses the unchanged specs of the previous call.
+pub fn assignment_with(fleet: &Fleet, host: HostId, specs: &mut SpecCache) -> Assignment {
     let mut vms: BTreeMap<ContainerId, VmOrder> =
-        fleet.containers_on(host).filter_map(|vm| order(fleet, host, vm)).collect();
+        fleet.containers_on(host).filter_map(|vm| order(fleet, host, vm, specs)).collect();
+    specs.0.retain(|id, _| vms.contains_key(id));
     let incoming = fleet.migrations_to(host).filter_map(|one| fleet.container(one.container));
     vms.extend(incoming.filter_map(|vm| migration_order(fleet, host, vm)));
     // An assignment has one order per container. If the container has returned to this host, its
@@ -94,13 +135,18 @@ fn migration_order(
     Some((vm.id, VmOrder { epoch: vm.epoch, datastore, want }))
 }
 
-fn order(fleet: &Fleet, host: HostId, vm: &ContainerVm) -> Option<(ContainerId, VmOrder)> {
+fn order(
+    fleet: &Fleet,
+    host: HostId,
+    vm: &ContainerVm,
+    specs: &mut SpecCache,
+) -> Option<(ContainerId, VmOrder)> {
     if let Some(migration) = migration_order(fleet, host, vm) {
         return Some(migration);
     }
     let want = match &vm.state {
         VmState::Starting { stop, .. } | VmState::Running { stop, .. } => {
-            let run = Box::new(run_order(fleet, host, vm)?);
+            let run = Box::new(run_order_of(fleet, host, vm, specs.spec_of(fleet, vm))?);
             let stop = stop.filter(|_| !fleet.has_stopping_clients(vm) && !fleet.is_draining(vm));
             match &fleet.fence_order(vm).or(stop) {
                 None if vm.is_paused() => Want::Pause(run),
@@ -128,11 +174,24 @@ fn order(fleet: &Fleet, host: HostId, vm: &ContainerVm) -> Option<(ContainerId, 
 
 /// Builds the description of a container VM for a host that runs it or reads its files.
 pub fn run_order(fleet: &Fleet, host: HostId, vm: &ContainerVm) -> Option<RunOrder> {
-    let host = fleet.host(host)?;
+    run_order_of(fleet, host, vm, build_spec(fleet, vm))
+}
+
+fn build_spec(fleet: &Fleet, vm: &ContainerVm) -> Arc<ContainerSpec> {
     let mut spec = fleet.spec_for_node(vm);
     if fleet.requires_delta(vm) {
         Arc::make_mut(&mut spec).labels.insert(HAS_DELTA_LABEL.to_owned(), String::new());
     }
+    spec
+}
+
+fn run_order_of(
+    fleet: &Fleet,
+    host: HostId,
+    vm: &ContainerVm,
+    spec: Arc<ContainerSpec>,
+) -> Option<RunOrder> {
+    let host = fleet.host(host)?;
     Some(RunOrder {
         name: vm.name.clone(),
         spec,
@@ -247,6 +306,33 @@ mod tests {
         cell.run(1, 1);
         cell.host(1, facts(1, "main", &[]));
         assert_eq!(wants(&cell, 1), [(1, Epoch(1), "run")]);
+    }
+
+    #[test]
+    fn cached_spec_is_reused_until_the_vm_changes() {
+        let mut cell = Cell::with_networks(1);
+        cell.raise_level(berth_model::FeatureLevel::NEWEST);
+        cell.create_spec(1, 100, attached(vec![nic(1)], Vec::new()));
+        let epoch = cell.start(1, 1);
+        let mut specs = SpecCache::default();
+        let mut spec = |cell: &Cell| {
+            let assignment = assignment_with(&cell.fleet, host_id(1), &mut specs);
+            assert_eq!(assignment, assignment_for(&cell.fleet, host_id(1)));
+            let Want::Run(run) = &assignment.vms[&vm_id(1)].want else { panic!("{assignment:?}") };
+            Arc::clone(&run.spec)
+        };
+        spec(&cell);
+        cell.started(1, 1, epoch);
+        let running = spec(&cell);
+        cell.run(2, 1);
+        assert!(Arc::ptr_eq(&running, &spec(&cell)));
+        cell.apply(CommandBody::LabelContainer {
+            id: vm_id(1),
+            labels: [("app".to_owned(), Some("web".to_owned()))].into(),
+            in_spec: true,
+        })
+        .unwrap();
+        assert!(!Arc::ptr_eq(&running, &spec(&cell)));
     }
 
     #[test]

@@ -7,7 +7,9 @@
 use super::node_session::{NodeSession, NodeSessionContext};
 use actix::ArbiterHandle;
 use berth_model::HostId;
-use berth_model::session::{FromNode, Lineage, MESSAGE_MAX, PROTOCOL_MAX, PROTOCOL_MIN};
+use berth_model::session::{
+    FromNode, Lineage, MESSAGE_MAX, PROTOCOL_MAX, PROTOCOL_MIN, RESUME_FEATURE,
+};
 use berth_wire::hello::Hello;
 use berth_wire::link::LinkError;
 use berth_wire::tls::{Role, Tls};
@@ -97,12 +99,17 @@ async fn accept_node(
     link.hello(&local_hello(lineage)).await?;
     let host: HostId =
         identity.id.parse().map_err(|_| RegistrationError::NotAHost(identity.id.clone()))?;
-    let first = tokio::time::timeout(REGISTER_TIMEOUT, link.receive::<FromNode>()).await;
-    match first.map_err(|_| RegistrationError::TimedOut)?? {
-        // Ignore `held`, the version of the VM assignment that the node already has. Every session
-        // starts by sending the full assignment.
-        Some(FromNode::Register { facts, held: _ }) => {
-            NodeSession::open(host, link, *facts, context.session.clone());
+    let opening = async {
+        match link.receive().await? {
+            Some(FromNode::Resume(state)) => Ok((Some(*state), link.receive().await?)),
+            first => Ok::<_, LinkError>((None, first)),
+        }
+    };
+    let opening = tokio::time::timeout(REGISTER_TIMEOUT, opening).await;
+    let (state, registration) = opening.map_err(|_| RegistrationError::TimedOut)??;
+    match registration {
+        Some(FromNode::Register { facts, held }) => {
+            NodeSession::open(host, link, *facts, (held, state), context.session.clone());
             Ok(())
         }
         Some(
@@ -112,6 +119,7 @@ async fn accept_node(
             | FromNode::Obeyed { .. }
             | FromNode::Sightings(_)
             | FromNode::Usage(_)
+            | FromNode::Resume(_)
             | FromNode::WholeWanted { .. },
         ) => Err(RegistrationError::NotARegistration),
         None => Err(RegistrationError::ClosedEarly),
@@ -123,6 +131,10 @@ fn local_hello(lineage: Option<Lineage>) -> Hello {
         protocol_min: PROTOCOL_MIN,
         protocol_max: PROTOCOL_MAX,
         build: env!("CARGO_PKG_VERSION").to_owned(),
-        features: lineage.map(Lineage::to_feature).into_iter().collect(),
+        features: lineage
+            .map(Lineage::to_feature)
+            .into_iter()
+            .chain([RESUME_FEATURE.to_owned()])
+            .collect(),
     }
 }

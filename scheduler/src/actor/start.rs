@@ -160,6 +160,7 @@ pub async fn start(
         silent_after: options.silent_after,
         key_file: options.key_file.clone(),
         rejections: rejections.clone(),
+        tables: std::sync::Arc::default(),
     };
     let listener_context = ListenerContext { tls: tls.clone(), session: context };
     let handles = sessions.iter().map(Arbiter::handle).collect();

@@ -218,6 +218,9 @@ impl Host {
             | FromScheduler::HostRanges(_)
             | FromScheduler::Secrets(_)
             | FromScheduler::Time(_)
+            | FromScheduler::Drained(_)
+            | FromScheduler::Rows(_)
+            | FromScheduler::Tables(_)
             | FromScheduler::Services(_)
             | FromScheduler::Watch(_) => {}
             FromScheduler::ReportKept { last } => {

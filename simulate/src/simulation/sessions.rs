@@ -115,6 +115,7 @@ impl Sessions {
             | FromNode::Facts(_)
             | FromNode::Sightings(_)
             | FromNode::Usage(_)
+            | FromNode::Resume(_)
             | FromNode::Register { .. } => {}
         }
     }

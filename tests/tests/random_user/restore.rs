@@ -31,12 +31,15 @@ fn restore_of_an_older_backup_stops_moves_and_deletes_nothing_newer() {
     // Runs that had been ordered to stop or migrate do so without a scheduler.
     let mut newer = &cell.restore(&backup, |cell| lasting(|| runs(cell))) - &older;
     // A file server stops when it is idle.
-    newer.retain(|(_, id, _)| {
-        vms.iter().any(|vm| vm["id"] == **id && !text(&vm["name"]).starts_with("berth-"))
-    });
+    let is_file_server = |vm: &Value| {
+        text(&vm["name"]).starts_with("berth-") || !vm["labels"]["berth.file-server"].is_null()
+    };
+    newer.retain(|(_, id, _)| vms.iter().any(|vm| vm["id"] == **id && !is_file_server(vm)));
 
     let mut users = all_users(&cell, &tenants, seed + 1);
-    assert_eq!(&newer - &lasting(|| runs(&cell)), BTreeSet::new(), "these runs were ended");
+    let ended = &newer - &lasting(|| runs(&cell));
+    let views = vms.iter().filter(|vm| ended.iter().any(|(_, id, _)| vm["id"] == **id));
+    assert_eq!(Vec::from_iter(views.map(Value::to_string)), [""; 0], "these runs were ended");
     let found = wait::until(TIMEOUT, "the volumes are listed", || ready_volumes(&users[3]));
     assert_eq!(&volumes - &found, BTreeSet::new(), "these volumes were not found");
     assert!(!newer.is_empty(), "nothing ran that is newer than the backup");

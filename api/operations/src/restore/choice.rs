@@ -97,6 +97,8 @@ pub(super) fn choose<'a>(
     if until.is_none() {
         choice.name_alternatives(&entries);
     }
+    // An unreadable backup, as with a wrong key, can be the cause of every other gap.
+    let other_gaps = std::mem::take(&mut choice.gaps);
     for entry in entries.iter().rev() {
         let Err(why) = &entry.details else { continue };
         let is_needed = match by_volume.get(entry.volume.as_str()) {
@@ -108,6 +110,7 @@ pub(super) fn choose<'a>(
         };
         choice.gaps.extend(is_needed.then(|| format!("cannot read {why}")));
     }
+    choice.gaps.extend(other_gaps);
     choice
 }
 

@@ -115,7 +115,8 @@ pub async fn start(
             let existing = target.find(view);
             let (volume, on) = match existing {
                 Some(volume) => existing_target(&view.fleet, volume, datastore),
-                None => new_target(context, view, (target, part), &all, &mut warnings)?,
+                None => new_target(context, view, (target, part), &all, &mut warnings)
+                    .map_err(|error| error.prefixed(target.title()))?,
             };
             check_reachable(&view.fleet, on, store)
                 .map_err(|error| error.prefixed(target.title()))?;

@@ -199,7 +199,10 @@ impl Request<'_> {
         choices
             .retain(|id, it| !it.backups.is_empty() || *id == view.endpoint && !it.gaps.is_empty());
         if choices.len() > 1 && !choices.contains_key(&view.endpoint) {
-            let ids = Vec::from_iter(choices.keys().map(ToString::to_string)).join(", ");
+            let ids = choices.iter().map(|(id, choice)| {
+                format!("{id} (newest backup {})", choice.backups.last().map_or("", |it| it.time()))
+            });
+            let ids = Vec::from_iter(ids).join(", ");
             return Err(OperationError::conflict(format!(
                 "several endpoints have backups of {name}; choose one with --source: {ids}"
             )));

@@ -3,8 +3,8 @@
 
 use crate::risks::Risks;
 use crate::show;
+use berth_metrics::Error;
 use berth_metrics::fleet::{FleetMetrics, Gauges};
-use berth_metrics::{Error, Registry, exposition};
 use berth_model::rolling::RollingState;
 use berth_model::service::RolloutState;
 use berth_model::{EndpointId, Resources};
@@ -13,16 +13,15 @@ use berth_scheduler_core::headroom::{self, Headroom};
 use berth_scheduler_core::services::status;
 
 pub fn text(fleet: &Fleet, risks: &Risks) -> Result<String, Error> {
-    let registry = Registry::new();
-    let metrics = FleetMetrics::register(&registry)?;
-    clusters(fleet, &metrics);
-    hosts(fleet, &metrics);
-    datastores(fleet, &metrics);
-    endpoints(fleet, &metrics);
-    services(fleet, &metrics);
-    problems(fleet, &metrics);
-    risks.export(fleet, &metrics.risks);
-    exposition::text(&registry)
+    FleetMetrics::text(|metrics| {
+        clusters(fleet, metrics);
+        hosts(fleet, metrics);
+        datastores(fleet, metrics);
+        endpoints(fleet, metrics);
+        services(fleet, metrics);
+        problems(fleet, metrics);
+        risks.export(fleet, &metrics.risks);
+    })
 }
 
 fn clusters(fleet: &Fleet, metrics: &FleetMetrics) {

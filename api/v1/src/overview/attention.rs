@@ -13,7 +13,7 @@ use berth_model::recovery::Hold;
 use berth_model::self_check::PAUSED_LABEL;
 use berth_model::view::AttentionView;
 use berth_model::view::HoldView;
-use berth_model::{Cluster, ContainerVm, EndpointId, Rule, VmState};
+use berth_model::{Cluster, ContainerVm, EndpointId, JobState, Rule, VmState, Volume};
 use berth_scheduler::Fleet;
 use berth_scheduler_core::fleet::Downtime;
 use berth_scheduler_core::fleet::ORPHAN_OF;
@@ -21,6 +21,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 const ITEMS_PER_KIND_MAX: usize = 10;
+/// Part of a node's error for a backup with bad chunks.
+const DAMAGED_BACKUP: &str = " is damaged (";
 /// Fraction of an endpoint's quota at which the overview warns that the quota is nearly used up.
 const QUOTA_WARNING_RATIO: f64 = 0.9;
 
@@ -46,6 +48,7 @@ pub fn of_cell(fleet: &Fleet, schedulers: &Schedulers) -> (Vec<AttentionView>, u
         holds(fleet, EndpointId::SYSTEM),
         orphans(fleet),
         missing_disks(fleet, EndpointId::SYSTEM),
+        failed_restores(fleet, EndpointId::SYSTEM),
         progress::services(fleet, EndpointId::SYSTEM),
         down_vms(fleet, EndpointId::SYSTEM),
         broken_vms(fleet, EndpointId::SYSTEM),
@@ -63,6 +66,7 @@ pub fn of_tenant(fleet: &Fleet, tenant: EndpointId) -> (Vec<AttentionView>, u64)
         roll_call.into_iter().collect(),
         holds(fleet, tenant),
         missing_disks(fleet, tenant),
+        failed_restores(fleet, tenant),
         progress::services(fleet, tenant),
         down_vms(fleet, tenant),
         broken_vms(fleet, tenant),
@@ -200,6 +204,28 @@ fn missing_disks(fleet: &Fleet, owner: EndpointId) -> Vec<AttentionView> {
             item(true, kind, &format!("{}/{name}", show::endpoint_name(fleet, endpoint)), summary)
         })
         .collect()
+}
+
+/// Lists the volumes that an incomplete restore keeps closed, and those whose last job found a damaged backup.
+fn failed_restores(fleet: &Fleet, owner: EndpointId) -> Vec<AttentionView> {
+    let report = |volume: &Volume| {
+        let job = volume.job.as_ref().filter(|it| !it.state.is_in_progress())?;
+        let damage = match &job.state {
+            JobState::Failed { why } if why.contains(DAMAGED_BACKUP) => Some(why),
+            JobState::Failed { .. }
+            | JobState::Going { .. }
+            | JobState::Cancelled
+            | JobState::Done { .. } => None,
+        };
+        let (critical, summary) = match fleet.restore_problem(volume) {
+            Some(problem) => (true, problem.to_owned()),
+            None => (false, format!("{}; take a new backup", damage?)),
+        };
+        let name = format!("{}/{}", show::endpoint_name(fleet, volume.endpoint()), volume.name);
+        Some(item(critical, "volume", &name, summary))
+    };
+    let is_own = |it: &&Volume| [EndpointId::SYSTEM, it.endpoint()].contains(&owner);
+    fleet.volumes().filter(is_own).filter_map(report).collect()
 }
 
 fn lacks_delta(vm: &ContainerVm) -> bool {

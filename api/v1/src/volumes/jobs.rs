@@ -212,6 +212,9 @@ async fn cancel(call: Call) -> Result<HttpResponse, Problem> {
         let report = Box::new(JobReport { state: JobState::Cancelled, snapshots: None });
         let cancel_job = CommandBody::TellVolumeJob { id, since: job.since, report };
         write.submit(&call.api, by, CANCEL, cancel_job).await?;
+    } else if reading.fleet.is_unrestored(volume) && !write.has_done(&reading.fleet, CANCEL) {
+        let give_up = berth_model::volume_data::DataCommand::GiveUpRestore(id);
+        write.submit(&call.api, owner, CANCEL, give_up.into()).await?;
     }
     volume_response(&call, id)
 }

@@ -78,3 +78,17 @@ async fn scan_marks_a_volume_whose_snapshots_cannot_be_listed() {
     std::fs::write(disks[0].path(), header).unwrap();
     assert!(matches!(scan().await, FoundDisk::SnapshotsUnread(_)));
 }
+
+#[actix_rt::test]
+async fn scan_omits_an_image_without_its_base_disk() {
+    let (host, image) = (Host::new().await, berth_model::ImageId::from_bytes([0xab; 32]));
+    let datastore = &host.machine.datastore;
+    let is_listed = async || {
+        let request = StreamRequest::Disks { datastore: datastore.id, ask: DiskRequest::Scan };
+        response::<Vec<FoundDisk>>(host.ask(request).await).await.contains(&FoundDisk::Image(image))
+    };
+    std::fs::create_dir_all(datastore.image(image)).unwrap();
+    assert!(!is_listed().await);
+    std::fs::write(datastore.base(image), "").unwrap();
+    assert!(is_listed().await);
+}

@@ -4,13 +4,15 @@ use super::VmActor;
 use crate::vm::lifecycle::{self, LifecycleEvent, LifecycleState, RunOutcome, TaskEvent};
 use crate::vm::records::{self, RecordedExit, off_thread};
 use actix::prelude::*;
-use berth_model::{Fact, HealthReport, Timestamp};
+use berth_model::{Fact, Health, HealthReport, Timestamp};
 use std::io;
 use std::time::Duration;
 
 /// Timeout for each datastore operation, so that a run's end is reported even if its datastore
 /// hangs.
 const DATASTORE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time for a guest to flush its disks and report its exit, before it loses its healthy status.
+const EXIT_WAIT: Duration = Duration::from_secs(2);
 
 async fn with_datastore_timeout<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     tokio::time::timeout(DATASTORE_TIMEOUT, work).await?
@@ -79,6 +81,15 @@ impl VmActor {
     /// Stores a health check result on this node, and reports a fact only if the health status
     /// changed.
     pub(super) fn report_health(&mut self, report: HealthReport, context: &mut Context<Self>) {
+        // The guest reports this change only when the process has exited.
+        if report.health == Health::Starting && self.reported_health == Some(Health::Healthy) {
+            context.run_later(EXIT_WAIT, |actor, context| actor.publish_health(report, context));
+        } else {
+            self.publish_health(report, context);
+        }
+    }
+
+    fn publish_health(&mut self, report: HealthReport, context: &mut Context<Self>) {
         let health = report.health;
         self.health.send_replace(report);
         if self.reported_health == Some(health)

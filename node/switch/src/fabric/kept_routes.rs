@@ -1,4 +1,4 @@
-//! Routes that outlast the directories, for the open connections of services. Pure.
+//! Routes that outlast the directories, for open connections. Pure.
 //!
 //! A host receives the members of a network only while it has a VM on that network. Any other host
 //! loses the route to a backend at its withdrawal, and to a client that has migrated away.

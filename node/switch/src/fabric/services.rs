@@ -108,6 +108,17 @@ impl Services {
         self.virtual_ips.get(&(network, address)).copied()
     }
 
+    /// Returns the destination of a connection to a virtual IP.
+    pub fn target(
+        &self,
+        network: NetworkId,
+        address: Ipv4Addr,
+        port: u16,
+    ) -> Option<ServiceTarget> {
+        let service = self.at(network, address)?;
+        Some(ServiceTarget { service, virtual_ip: Some((network, address)), port, published: None })
+    }
+
     pub fn virtual_ips(&self) -> impl Iterator<Item = (NetworkId, Ipv4Addr)> {
         self.virtual_ips.keys().copied()
     }

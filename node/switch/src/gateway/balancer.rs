@@ -55,6 +55,10 @@ impl Balancer {
         Arc::new(Balancer { flows, return_paths, state: Mutex::default() })
     }
 
+    pub fn return_paths(&self) -> &ReturnPaths {
+        &self.return_paths
+    }
+
     /// Forgets the pools that no longer exist.
     pub fn follow(&self, services: &Services) {
         self.state().cursors.retain(|id, _| services.pool(id).is_some());
@@ -125,8 +129,8 @@ impl Balancer {
         let own = target.virtual_ip.map_or(nic.gateway, |(_, address)| address);
         let sources = published::sources(nic.subnet, own, client);
         let flows = sources.map(|remote| Flow { kind, network, guest, remote });
-        let mut free = flows.filter(|flow| self.return_paths.holder(flow).is_none());
-        let handle = free.find_map(|flow| self.flows.open(flow))?;
+        let free = flows.filter(|flow| self.return_paths.holder(flow).is_none());
+        let handle = self.flows.open_unused(free)?;
         handle.keep_route();
         Some(handle)
     }

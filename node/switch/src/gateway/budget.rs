@@ -2,32 +2,38 @@
 //!
 //! Guarantees:
 //! - The buffers and queued packets of one VM use bounded memory.
-//! - File descriptors stay available for the host's listeners.
+//! - File descriptors stay available for other VMs and for the host's listeners.
+//! - A VM that can open no more connections still resolves names.
 //!
-//! A flow is not refused while memory remains. It gets smaller buffers and runs slower instead.
+//! A lack of buffer memory refuses no connection. The VM's connections run slower instead.
 
 use super::packets::FlowProtocol;
 use berth_model::NetworkId;
 use rustix::process::{Resource, getrlimit};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Memory limit for the flow buffers of one VM, in bytes.
-const BUFFERS_MAX: usize = 64 << 20;
 /// Limit on the queued, unprocessed packets of one VM, in bytes.
 const QUEUED_BYTES_MAX: usize = 8 << 20;
-/// Memory that each flow counts against its VM's budget in addition to its buffers, in bytes.
-const FLOW_OVERHEAD: usize = 4 << 10;
 /// Upper bound on the open file limit. Also used if `RLIMIT_NOFILE` is unlimited.
 const FILES_MAX: u64 = 1 << 20;
+
+/// The configured limits of each VM, and the number of [threads](super::workers) that all VMs share.
+#[derive(Clone, Copy, Debug)]
+pub struct Limits {
+    pub connections: usize,
+    pub buffer_bytes: usize,
+    pub threads: usize,
+}
 
 pub struct Budget {
     accounts: Mutex<BTreeMap<BudgetOwner, Weak<Account>>>,
     /// File descriptors shared by all flows. Each flow may need one descriptor.
     files: Arc<Semaphore>,
-    files_per_vm: usize,
+    limits: Limits,
 }
 
 /// The VM whose resource budget a flow counts against.
@@ -39,38 +45,51 @@ pub enum BudgetOwner {
     Remote(NetworkId, Ipv4Addr),
 }
 
-/// The remaining budget of one VM.
+/// The resources that one VM uses.
 pub struct Account {
-    buffers: Arc<Semaphore>,
+    limits: Limits,
+    flows: AtomicUsize,
+    connections: Arc<Semaphore>,
+    buffer_bytes: AtomicUsize,
     queued: Arc<Semaphore>,
     files: Arc<Semaphore>,
-    total_files: Arc<Semaphore>,
+}
+
+/// How much of its buffer memory a VM uses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Pressure {
+    Low,
+    /// At least half.
+    High,
+    Exhausted,
 }
 
 /// A part of a budget, returned on drop.
 pub type BudgetPermit = OwnedSemaphorePermit;
 
-/// The buffer memory and file descriptors granted to one flow from its VM's budget.
+/// One flow's part of its VM's budget, returned on drop.
 pub struct FlowAllowance {
-    /// Buffer size for data from the guest that the remote end has not accepted yet.
-    pub from_guest: usize,
-    pub to_guest: usize,
-    _buffers: BudgetPermit,
-    /// File descriptor permits from the VM's share and from the switch's total.
-    _files: [BudgetPermit; 2],
+    pub account: Arc<Account>,
+    _connection: Option<BudgetPermit>,
+    _file: BudgetPermit,
+}
+
+impl Default for Limits {
+    fn default() -> Limits {
+        Limits { connections: 1 << 17, buffer_bytes: 256 << 20, threads: 0 }
+    }
 }
 
 impl Budget {
     /// Creates a budget based on this process's open file limit.
-    pub fn new() -> Budget {
-        Budget::with_files(getrlimit(Resource::Nofile).current.unwrap_or(FILES_MAX))
+    pub fn new(limits: Limits) -> Budget {
+        Budget::with_files(limits, getrlimit(Resource::Nofile).current.unwrap_or(FILES_MAX))
     }
 
-    fn with_files(open: u64) -> Budget {
+    fn with_files(limits: Limits, open: u64) -> Budget {
         // A quarter of the file descriptors is reserved for listeners, DNS queries and NIC sockets.
         let files = usize::try_from(open.min(FILES_MAX) / 4 * 3).unwrap_or_default();
-        let accounts = Mutex::default();
-        Budget { accounts, files: Arc::new(Semaphore::new(files)), files_per_vm: files / 4 }
+        Budget { accounts: Mutex::default(), files: Arc::new(Semaphore::new(files)), limits }
     }
 
     pub fn account(&self, payer: BudgetOwner) -> Arc<Account> {
@@ -79,10 +98,12 @@ impl Budget {
             return known;
         }
         let account = Arc::new(Account {
-            buffers: Arc::new(Semaphore::new(BUFFERS_MAX)),
+            limits: self.limits,
+            flows: AtomicUsize::new(0),
+            connections: Arc::new(Semaphore::new(self.limits.connections)),
+            buffer_bytes: AtomicUsize::new(0),
             queued: Arc::new(Semaphore::new(QUEUED_BYTES_MAX)),
-            files: Arc::new(Semaphore::new(self.files_per_vm)),
-            total_files: Arc::clone(&self.files),
+            files: Arc::clone(&self.files),
         });
         accounts.insert(payer, Arc::downgrade(&account));
         account
@@ -100,35 +121,46 @@ impl Budget {
 
 impl Account {
     /// Reserves resources for a new flow. Returns `None` if the budget is exhausted.
-    pub fn open(&self, kind: FlowProtocol) -> Option<FlowAllowance> {
-        let (from_guest, to_guest) = match kind {
-            FlowProtocol::Tcp => buffers(self.buffers.available_permits()),
-            FlowProtocol::Udp | FlowProtocol::Echo => (0, 0),
+    pub fn open(self: &Arc<Self>, kind: FlowProtocol) -> Option<FlowAllowance> {
+        // A VM holds at most `ratio` times as many descriptors as are still free.
+        let (connection, ratio) = match kind {
+            FlowProtocol::Tcp => (Some(take(&self.connections, 1)?), 4),
+            FlowProtocol::Udp | FlowProtocol::Echo => (None, 8),
         };
-        let buffers = take(&self.buffers, FLOW_OVERHEAD + from_guest + to_guest)?;
-        let files = [take(&self.files, 1)?, take(&self.total_files, 1)?];
-        Some(FlowAllowance { from_guest, to_guest, _buffers: buffers, _files: files })
+        if self.flows.load(Ordering::Relaxed) >= ratio * self.files.available_permits() {
+            return None;
+        }
+        let file = take(&self.files, 1)?;
+        self.flows.fetch_add(1, Ordering::Relaxed);
+        Some(FlowAllowance { account: Arc::clone(self), _connection: connection, _file: file })
     }
 
     /// Reserves `length` bytes of the VM's budget for a queued packet.
     pub fn hold(&self, length: usize) -> Option<BudgetPermit> {
         take(&self.queued, length)
     }
+
+    /// Records that the memory of one buffer has changed from `old` to `new` bytes.
+    pub fn resize_buffer(&self, old: usize, new: usize) {
+        self.buffer_bytes.fetch_add(new.wrapping_sub(old), Ordering::Relaxed);
+    }
+
+    pub fn buffer_bytes(&self) -> usize {
+        self.buffer_bytes.load(Ordering::Relaxed)
+    }
+
+    pub fn pressure(&self) -> Pressure {
+        match self.buffer_bytes() {
+            used if used >= self.limits.buffer_bytes => Pressure::Exhausted,
+            used if used >= self.limits.buffer_bytes / 2 => Pressure::High,
+            _ => Pressure::Low,
+        }
+    }
 }
 
-/// Returns the sizes of one connection's buffers from and to the guest, given `left` bytes of the
-/// VM's remaining budget. The buffer to the guest may be smaller, because its whole contents can be
-/// sent in one burst, and the VM's NIC socket can queue only a few frames. A VM's first four
-/// connections get buffers for a large TCP window.
-fn buffers(left: usize) -> (usize, usize) {
-    if left > BUFFERS_MAX - (4 << 20) {
-        (512 << 10, 512 << 10)
-    } else if left > BUFFERS_MAX / 2 {
-        (256 << 10, 64 << 10)
-    } else if left > BUFFERS_MAX / 4 {
-        (16 << 10, 16 << 10)
-    } else {
-        (4 << 10, 4 << 10)
+impl Drop for FlowAllowance {
+    fn drop(&mut self) {
+        self.account.flows.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -140,44 +172,43 @@ fn take(from: &Arc<Semaphore>, count: usize) -> Option<BudgetPermit> {
 mod tests {
     use super::*;
 
-    fn payer(socket_id: &str) -> BudgetOwner {
-        BudgetOwner::NicSocket(socket_id.to_owned())
+    fn account(budget: &Budget, socket_id: &str) -> Arc<Account> {
+        budget.account(BudgetOwner::NicSocket(socket_id.to_owned()))
+    }
+
+    fn exhaust(account: &Arc<Account>, kind: FlowProtocol) -> Vec<FlowAllowance> {
+        std::iter::from_fn(|| account.open(kind)).collect()
     }
 
     #[test]
-    fn vm_opens_many_connections_within_memory_budget() {
-        let budget = Budget::with_files(FILES_MAX);
-        let greedy = budget.account(payer("greedy"));
-        let allowances: Vec<FlowAllowance> =
-            std::iter::from_fn(|| greedy.open(FlowProtocol::Tcp)).collect();
-        assert!(allowances.len() > 1024, "{}", allowances.len());
-        let bytes: usize =
-            allowances.iter().map(|allowance| allowance.from_guest + allowance.to_guest).sum();
-        assert!(bytes <= BUFFERS_MAX, "{bytes}");
-        assert!(allowances[0].from_guest > allowances[1024].from_guest);
-        let rest: Vec<FlowAllowance> =
-            std::iter::from_fn(|| greedy.open(FlowProtocol::Udp)).collect();
-        assert!(budget.account(payer("greedy")).open(FlowProtocol::Udp).is_none());
-        assert!(budget.account(payer("other")).open(FlowProtocol::Tcp).is_some());
-        drop((allowances, rest));
-        assert_eq!(greedy.open(FlowProtocol::Tcp).unwrap().from_guest, 512 << 10);
+    fn vm_at_its_connection_limit_still_sends_datagrams_and_limits_no_other_vm() {
+        let budget = Budget::with_files(Limits::default(), FILES_MAX);
+        let greedy = account(&budget, "greedy");
+        let mut open = exhaust(&greedy, FlowProtocol::Tcp);
+        assert_eq!(open.len(), 131_072);
+        assert!(greedy.open(FlowProtocol::Udp).is_some());
+        assert!(account(&budget, "other").open(FlowProtocol::Tcp).is_some());
+        open.pop();
+        assert!(greedy.open(FlowProtocol::Tcp).is_some());
     }
 
     #[test]
-    fn file_descriptors_are_reserved_for_other_vms_and_listeners() {
-        let budget = Budget::with_files(1024);
-        let accounts = ["a", "b", "c", "d", "e"].map(|socket_id| budget.account(payer(socket_id)));
-        let open = |account: &Arc<Account>| -> Vec<FlowAllowance> {
-            std::iter::from_fn(|| account.open(FlowProtocol::Udp)).collect()
-        };
-        let allowances = accounts.each_ref().map(open);
-        assert_eq!(allowances.map(|allowances| allowances.len()), [192, 192, 192, 192, 0]);
+    fn file_descriptors_are_left_for_other_vms_datagrams_and_listeners() {
+        let budget = Budget::with_files(Limits::default(), 20_000);
+        let accounts = ["a", "b", "c", "d"].map(|socket_id| account(&budget, socket_id));
+        let open = accounts.each_ref().map(|account| {
+            let connections = exhaust(account, FlowProtocol::Tcp);
+            assert!(account.open(FlowProtocol::Udp).is_some());
+            connections
+        });
+        assert_eq!(open.map(|connections| connections.len()), [12_000, 2400, 480, 96]);
+        assert_eq!(exhaust(&accounts[3], FlowProtocol::Tcp).len(), 12_000);
     }
 
     #[test]
     fn queued_packets_count_against_budget_until_released() {
-        let budget = Budget::with_files(1024);
-        let account = budget.account(payer("a"));
+        let budget = Budget::with_files(Limits::default(), 1024);
+        let account = account(&budget, "a");
         let held: Vec<BudgetPermit> = std::iter::from_fn(|| account.hold(1400)).collect();
         assert_eq!(held.len(), QUEUED_BYTES_MAX / 1400);
         drop(held);

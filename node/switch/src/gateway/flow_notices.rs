@@ -12,6 +12,7 @@
 
 use super::Gateway;
 use super::packets::{Flow, FlowProtocol};
+use crate::datapath::Datapath;
 use berth_model::NetworkId;
 use berth_model::network::{GATEWAY_MAC, MTU, SwitchAddress};
 use berth_wire::codec;
@@ -21,6 +22,8 @@ use std::net::SocketAddr;
 /// EtherType of the frames in which a gateway announces a migrated guest's open flows to the
 /// guest's new host. Both the source and destination MAC are [`GATEWAY_MAC`].
 pub const NOTICE_ETHERTYPE: u16 = 0x88b5;
+/// EtherType of the same frames for flows that the gateway has closed.
+pub const WITHDRAWAL_ETHERTYPE: u16 = 0x88b7;
 /// Maximum number of flows that one frame announces to another gateway. An encoded flow takes at
 /// most 41 bytes.
 const FLOWS_MAX: usize = 32;
@@ -34,34 +37,50 @@ impl Gateway {
     /// that migrated here. `notice` is the frame's payload. Never blocks.
     pub fn receive_notice(&self, host: &SwitchAddress, network: NetworkId, notice: &[u8]) {
         for flow in read(network, notice) {
-            self.flows.close(&flow);
-            self.return_paths.record(flow, host);
+            if self.flows.give_up(&flow) {
+                self.return_paths.record(flow, host);
+            }
         }
     }
 
-    /// Notifies the gateway of `host` that this gateway owns `flows`.
-    pub(super) fn announce_flows(&self, host: &SwitchAddress, network: NetworkId, flows: &[Flow]) {
-        for frame in frames(flows) {
-            self.flows.datapath().to_host(host, network, frame);
-        }
+    /// Handles a notice in which `host`'s gateway lists flows that it has closed.
+    pub fn receive_withdrawal(&self, host: &SwitchAddress, network: NetworkId, notice: &[u8]) {
+        let flows = read(network, notice).filter(|it| self.return_paths.holder(it) == Some(*host));
+        flows.for_each(|flow| self.return_paths.remove(&flow));
     }
 }
 
-fn frames(flows: &[Flow]) -> impl Iterator<Item = Vec<u8>> {
+/// Notifies the gateway of `host` that this gateway has closed `flow`.
+pub fn withdraw(datapath: &Datapath, host: &SwitchAddress, flow: Flow) {
+    frames(WITHDRAWAL_ETHERTYPE, &[flow])
+        .for_each(|frame| datapath.to_host(host, flow.network, frame));
+}
+
+/// Notifies the gateway of `host` that this gateway owns `flows`.
+pub fn announce(datapath: &Datapath, host: &SwitchAddress, network: NetworkId, flows: &[Flow]) {
+    for frame in frames(NOTICE_ETHERTYPE, flows) {
+        datapath.to_host(host, network, frame);
+    }
+}
+
+/// Builds a frame from one gateway to another.
+pub fn frame(ethertype: u16, payload: &[u8]) -> Vec<u8> {
+    let mut bytes = vec![0; ETHERNET_HEADER_LEN + payload.len()];
+    let mut frame = EthernetFrame::new_unchecked(bytes.as_mut_slice());
+    frame.set_src_addr(EthernetAddress(GATEWAY_MAC));
+    frame.set_dst_addr(EthernetAddress(GATEWAY_MAC));
+    frame.set_ethertype(EthernetProtocol::Unknown(ethertype));
+    frame.payload_mut().copy_from_slice(payload);
+    bytes
+}
+
+fn frames(ethertype: u16, flows: &[Flow]) -> impl Iterator<Item = Vec<u8>> {
     // Announce only TCP and UDP flows to the guest's new host. Ping flows are not worth preserving.
     let announced = flows.iter().filter(|flow| flow.kind != FlowProtocol::Echo);
     let announced: Vec<AnnouncedFlow> =
         announced.map(|flow| (flow.kind, flow.guest, flow.remote)).collect();
     let notices: Vec<_> = announced.chunks(FLOWS_MAX).map(|flows| codec::encode(&flows)).collect();
-    notices.into_iter().map(|notice| {
-        let mut bytes = vec![0; ETHERNET_HEADER_LEN + notice.len()];
-        let mut frame = EthernetFrame::new_unchecked(bytes.as_mut_slice());
-        frame.set_src_addr(EthernetAddress(GATEWAY_MAC));
-        frame.set_dst_addr(EthernetAddress(GATEWAY_MAC));
-        frame.set_ethertype(EthernetProtocol::Unknown(NOTICE_ETHERTYPE));
-        frame.payload_mut().copy_from_slice(&notice);
-        bytes
-    })
+    notices.into_iter().map(move |notice| frame(ethertype, &notice))
 }
 
 /// Decodes a flow notice. An unreadable notice, such as a newer switch may send, yields no flows.
@@ -85,7 +104,8 @@ mod tests {
         };
         let flows: Vec<Flow> = (60_000..60_100).map(flow).collect();
         let ping = Flow { kind: FlowProtocol::Echo, ..flows[0] };
-        let frames: Vec<_> = frames(&[flows.clone(), vec![ping]].concat()).collect();
+        let frames: Vec<_> =
+            frames(NOTICE_ETHERTYPE, &[flows.clone(), vec![ping]].concat()).collect();
         assert_eq!(frames.len(), 4);
         let read = frames.iter().flat_map(|frame| {
             assert!(frame.len() <= ETHERNET_HEADER_LEN + usize::from(MTU));

@@ -7,11 +7,11 @@
 //! - When a guest migrates, its flows are returned to the caller, which announces them to the new
 //!   host.
 
-use super::budget::{Account, Budget, BudgetOwner, BudgetPermit, FlowAllowance};
-use super::fragments;
+use super::budget::{Account, Budget, BudgetOwner, BudgetPermit, FlowAllowance, Limits};
 use super::packets::{Flow, FlowProtocol};
+use super::{flow_notices, fragments};
 use crate::datapath::Datapath;
-use crate::fabric::{Fabric, FrameRoute};
+use crate::fabric::{DropReason, Fabric, FrameRoute};
 use berth_model::NetworkId;
 use berth_model::network::SwitchAddress;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,7 +19,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 /// Maximum number of UDP flows per guest address. The same limit applies to ping flows.
@@ -29,6 +29,10 @@ const QUEUE_CAPACITY: usize = 512;
 /// A guest that no directory lists counts as gone after this long without a packet. It has then
 /// missed at least two TCP keepalive probes.
 pub const KEPT_ROUTE_TIMEOUT: Duration = Duration::from_secs(45);
+/// A drained host waits this long after a guest's move for the new host to take over its flows.
+pub const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
+/// A remote guest's datagram is answered with a flow notice at most this often.
+const ANNOUNCE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Key that groups flows by protocol and by the guest's network and address.
 type FlowOwner = (FlowProtocol, NetworkId, Ipv4Addr);
@@ -44,7 +48,8 @@ pub struct Flows {
 /// The flows of one guest.
 struct GuestFlows {
     /// The guest's host, or `None` if the guest is local.
-    at: Option<SwitchAddress>,
+    at: watch::Sender<Option<SwitchAddress>>,
+    moved_at: Option<Instant>,
     /// Whether the fabric has a route to the guest only because of its flows.
     is_route_kept: bool,
     flows: BTreeMap<FlowEnds, OpenFlow>,
@@ -57,10 +62,19 @@ struct OpenFlow {
     last_used: Instant,
     /// See [`FlowHandle::keep_route`].
     keeps_route: bool,
+    /// See [`FlowHandle::stay_with`].
+    client: Option<Ipv4Addr>,
+    has_received: bool,
+    /// See [`FlowHandle::mark_outgoing`].
+    is_outgoing: bool,
+    /// See [`FlowHandle::mark_movable`].
+    is_movable: bool,
+    announced_at: Instant,
 }
 
 /// A packet queued for its flow's handler.
 struct QueuedPacket {
+    /// Empty if [`Flows::release`] has closed the flow.
     packet: Vec<u8>,
     _share: BudgetPermit,
 }
@@ -71,11 +85,16 @@ pub struct FlowHandle {
     pub allowance: FlowAllowance,
     flows: Arc<Flows>,
     packets: mpsc::Receiver<QueuedPacket>,
+    /// The guest's host, or `None` while the guest is local.
+    pub guest_host: watch::Receiver<Option<SwitchAddress>>,
+    /// Whether [`Flows::release`] has closed the flow, so that its guest must be reset.
+    pub is_released: bool,
+    is_outgoing: bool,
 }
 
 impl Flows {
-    pub fn new(datapath: Arc<Datapath>) -> Arc<Flows> {
-        Arc::new(Flows { datapath, budget: Budget::new(), open: Mutex::default() })
+    pub fn new(datapath: Arc<Datapath>, limits: Limits) -> Arc<Flows> {
+        Arc::new(Flows { datapath, budget: Budget::new(limits), open: Mutex::default() })
     }
 
     pub fn datapath(&self) -> &Arc<Datapath> {
@@ -85,13 +104,19 @@ impl Flows {
     /// Passes a guest's packet to the handler of its flow. Returns `false` if the flow is not open.
     pub fn deliver(&self, flow: &Flow, packet: &[u8]) -> bool {
         let mut open = self.lock();
-        let of_guest = open.get_mut(&flow_owner(flow));
-        let Some(found) = of_guest.and_then(|guest| guest.flows.get_mut(&ends(flow))) else {
-            return false;
-        };
-        found.last_used = Instant::now();
+        let Some(guest) = open.get_mut(&flow_owner(flow)) else { return false };
+        let Some(found) = guest.flows.get_mut(&ends(flow)) else { return false };
+        (found.last_used, found.has_received) = (Instant::now(), true);
         if found.packets.is_closed() {
             return false;
+        }
+        // Datagrams need no answer, so the guest's host has no other sign that this gateway is alive.
+        if flow.kind == FlowProtocol::Udp
+            && found.last_used - found.announced_at >= ANNOUNCE_PERIOD
+            && let Some(host) = *guest.at.borrow()
+        {
+            found.announced_at = found.last_used;
+            flow_notices::announce(&self.datapath, &host, flow.network, &[*flow]);
         }
         // A packet that exceeds the VM's budget or the flow's queue is dropped. Retransmission is
         // left to the sender.
@@ -113,8 +138,13 @@ impl Flows {
             .map(|(route, _)| route);
         let account = self.budget.account(budget_owner(&flow, route.as_ref()));
         let mut open = self.lock();
-        let at = host(route.as_ref());
-        let new = || GuestFlows { at, is_route_kept: false, flows: BTreeMap::new() };
+        let at = || watch::Sender::new(host(route.as_ref()));
+        let new = || GuestFlows {
+            at: at(),
+            moved_at: None,
+            is_route_kept: false,
+            flows: BTreeMap::new(),
+        };
         let guest = open.entry(flow_owner(&flow)).or_insert_with(new);
         if guest.flows.contains_key(&ends(&flow)) {
             return None;
@@ -129,17 +159,52 @@ impl Flows {
             }
         }
         let Some(allowance) = allowance else {
+            self.datapath.count_drop(DropReason::ConnectionLimit);
             if guest.flows.is_empty() {
                 open.remove(&flow_owner(&flow));
             }
             return None;
         };
         let (sender, packets) = mpsc::channel(QUEUE_CAPACITY);
-        let entry =
-            OpenFlow { packets: sender, account, last_used: Instant::now(), keeps_route: false };
+        let entry = OpenFlow {
+            packets: sender,
+            account,
+            last_used: Instant::now(),
+            keeps_route: false,
+            client: None,
+            has_received: false,
+            is_outgoing: false,
+            is_movable: false,
+            announced_at: Instant::now(),
+        };
         guest.flows.insert(ends(&flow), entry);
         self.datapath.connections.fetch_add(1, Ordering::Relaxed);
-        Some(FlowHandle { flow, allowance, flows: Arc::clone(self), packets })
+        let (flows, guest_host) = (Arc::clone(self), guest.at.subscribe());
+        Some(FlowHandle {
+            flow,
+            allowance,
+            flows,
+            packets,
+            guest_host,
+            is_released: false,
+            is_outgoing: false,
+        })
+    }
+
+    /// Opens the first of `candidates` that is not open yet.
+    pub fn open_unused(
+        self: &Arc<Self>,
+        candidates: impl Iterator<Item = Flow>,
+    ) -> Option<FlowHandle> {
+        for flow in candidates.filter(|flow| !self.is_open(flow)) {
+            let handle = self.open(flow);
+            // Another thread may just have opened the same flow.
+            if handle.is_some() || !self.is_open(&flow) {
+                return handle;
+            }
+        }
+        self.datapath.count_drop(DropReason::ConnectionLimit);
+        None
     }
 
     /// Sends a packet to the guest, fragmenting it if it does not fit in a frame.
@@ -157,6 +222,11 @@ impl Flows {
         open.get(&flow_owner(flow)).is_some_and(|guest| guest.flows.contains_key(&ends(flow)))
     }
 
+    /// Whether the flow is open, and its guest has sent a packet.
+    pub fn has_received(&self, flow: &Flow) -> bool {
+        self.with_entry(flow, |entry| entry.has_received).unwrap_or(false)
+    }
+
     /// Returns the guests that still answer on a flow that keeps its route.
     pub fn routes_in_use(&self) -> BTreeSet<(NetworkId, Ipv4Addr)> {
         let is_live = |it: &OpenFlow| it.keeps_route && it.last_used.elapsed() < KEPT_ROUTE_TIMEOUT;
@@ -165,11 +235,45 @@ impl Flows {
         guests.map(|(&(_, network, address), _)| (network, address)).collect()
     }
 
-    /// Closes a flow that another host's gateway has taken over.
-    pub fn close(&self, flow: &Flow) {
+    /// Closes a flow that another host's gateway claims. Returns `false` if the flow stays here.
+    pub fn give_up(&self, flow: &Flow) -> bool {
+        let Some(client) = self.with_entry(flow, |entry| entry.client) else { return true };
+        let route = client.and_then(|client| self.datapath.fabric().route_to(flow.network, client));
+        if matches!(route, Some((FrameRoute::NicSocket { .. }, _))) {
+            return false;
+        }
         if let Some(guest) = self.lock().get_mut(&flow_owner(flow)) {
             guest.flows.remove(&ends(flow));
         }
+        true
+    }
+
+    /// Closes the flows that guests opened before they left this host. Returns the number of TCP connections
+    /// among them, and the number of flows that stay because their handover may still succeed.
+    pub fn release(&self) -> (u64, u64) {
+        let (fabric, mut reset, mut moving) = (self.datapath.fabric(), 0, 0);
+        for (&(kind, network, address), guest) in self.lock().iter_mut() {
+            if matches!(fabric.route_to(network, address), Some((FrameRoute::NicSocket { .. }, _)))
+            {
+                continue;
+            }
+            let is_recent =
+                guest.moved_at.get_or_insert_with(Instant::now).elapsed() < HANDOVER_TIMEOUT;
+            guest.flows.retain(|_, flow| {
+                let is_moving = flow.is_movable && is_recent;
+                moving += u64::from(is_moving);
+                if is_moving || !flow.is_outgoing {
+                    return true;
+                }
+                reset += u64::from(kind == FlowProtocol::Tcp);
+                if let Some(share) = flow.account.hold(0) {
+                    let _full =
+                        flow.packets.try_send(QueuedPacket { packet: Vec::new(), _share: share });
+                }
+                false
+            });
+        }
+        (reset, moving)
     }
 
     /// Closes the flows of removed guests. Returns the flows of guests that migrated to another
@@ -183,12 +287,14 @@ impl Flows {
                 // before the directory has its new host.
                 return fabric.state().directory.neighbours.contains_key(&(network, address));
             };
-            let before = std::mem::replace(&mut guest.at, host(Some(&route)));
+            let at = host(Some(&route));
+            let has_moved = guest.at.send_if_modified(|known| std::mem::replace(known, at) != at);
+            guest.moved_at = if has_moved { Some(Instant::now()) } else { guest.moved_at };
             // At the end of a migration, the new host is asked to forget the flows of a guest that
             // the directory here does not list. Announce them again if their route is kept.
             let is_kept = fabric.kept_routes().contains_key(&(network, address));
             let was_kept = std::mem::replace(&mut guest.is_route_kept, is_kept);
-            if let Some(now) = guest.at.filter(|_| guest.at != before || (is_kept && !was_kept)) {
+            if let Some(now) = at.filter(|_| has_moved || (is_kept && !was_kept)) {
                 let flows = guest.flows.keys();
                 let flows = flows.map(|&(guest, remote)| Flow { kind, network, guest, remote });
                 moved.entry((now, network)).or_default().extend(flows);
@@ -199,6 +305,10 @@ impl Flows {
         moved
     }
 
+    fn with_entry<T>(&self, flow: &Flow, access: impl FnOnce(&mut OpenFlow) -> T) -> Option<T> {
+        self.lock().get_mut(&flow_owner(flow))?.flows.get_mut(&ends(flow)).map(access)
+    }
+
     fn lock(&self) -> MutexGuard<'_, BTreeMap<FlowOwner, GuestFlows>> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -207,12 +317,19 @@ impl Flows {
 impl FlowHandle {
     /// Waits for the guest's next packet. Returns `None` if the flow was closed.
     pub async fn receive(&mut self) -> Option<Vec<u8>> {
-        self.packets.recv().await.map(|queued| queued.packet)
+        let queued = self.packets.recv().await?;
+        self.unpack(queued)
     }
 
     /// Returns the guest's next packet if one is already queued.
     pub fn try_receive(&mut self) -> Option<Vec<u8>> {
-        self.packets.try_recv().ok().map(|queued| queued.packet)
+        let queued = self.packets.try_recv().ok()?;
+        self.unpack(queued)
+    }
+
+    fn unpack(&mut self, queued: QueuedPacket) -> Option<Vec<u8>> {
+        self.is_released = queued.packet.is_empty();
+        (!self.is_released).then_some(queued.packet)
     }
 
     pub fn send_to_guest(&self, packet: &[u8]) {
@@ -221,11 +338,23 @@ impl FlowHandle {
 
     /// Makes the flow outlast the directory's route to its guest, for as long as the guest answers.
     pub fn keep_route(&self) {
-        let mut open = self.flows.lock();
-        let guest = open.get_mut(&flow_owner(&self.flow));
-        if let Some(entry) = guest.and_then(|guest| guest.flows.get_mut(&ends(&self.flow))) {
-            entry.keeps_route = true;
-        }
+        self.flows.with_entry(&self.flow, |entry| entry.keeps_route = true);
+    }
+
+    /// Keeps other gateways from taking the flow over while the guest `client` is on this host.
+    pub fn stay_with(&self, client: Ipv4Addr) {
+        self.flows.with_entry(&self.flow, |entry| entry.client = Some(client));
+    }
+
+    /// Records that the flow is offered to its guest's new host after a migration.
+    pub fn mark_movable(&self) {
+        self.flows.with_entry(&self.flow, |entry| entry.is_movable = true);
+    }
+
+    /// Records that the guest has opened the flow.
+    pub fn mark_outgoing(&mut self) {
+        self.is_outgoing = true;
+        self.flows.with_entry(&self.flow, |entry| entry.is_outgoing = true);
     }
 
     pub fn flows(&self) -> &Arc<Flows> {
@@ -236,6 +365,14 @@ impl FlowHandle {
 impl Drop for FlowHandle {
     fn drop(&mut self) {
         self.packets.close();
+        // No reset exists for UDP, so the guest's host would keep sending the datagrams here.
+        if let Some(host) = self
+            .guest_host
+            .borrow()
+            .filter(|_| self.is_outgoing && self.flow.kind == FlowProtocol::Udp)
+        {
+            flow_notices::withdraw(&self.flows.datapath, &host, self.flow);
+        }
         self.flows.datapath.connections.fetch_sub(1, Ordering::Relaxed);
         let mut open = self.flows.lock();
         let owner = flow_owner(&self.flow);

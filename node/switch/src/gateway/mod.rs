@@ -11,7 +11,8 @@
 //! - A guest that does not read stalls only that flow, and uses no more than its budget.
 //! - A guest's open connections survive its migration to another host.
 //!
-//! There is no packet-level NAT. The gateway terminates each connection and opens its own socket.
+//! The gateway terminates each connection and opens its own, except that it only translates the
+//! addresses of a connection through a virtual IP.
 
 mod balancer;
 mod budget;
@@ -19,6 +20,7 @@ mod echo;
 mod flow_notices;
 mod flows;
 mod fragments;
+mod handover;
 mod host_addresses;
 mod packets;
 mod pktinfo;
@@ -28,8 +30,11 @@ mod return_paths;
 mod rules;
 mod tcp;
 mod udp;
+mod workers;
 
-pub use flow_notices::NOTICE_ETHERTYPE;
+pub use budget::Limits;
+pub use flow_notices::{NOTICE_ETHERTYPE, WITHDRAWAL_ETHERTYPE};
+pub use handover::OFFER_ETHERTYPE;
 pub use host_addresses::is_local as is_own;
 pub use published::PublishOptions;
 pub use reach::{AddressClass, EgressPolicy};
@@ -51,6 +56,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 use tokio::time::Instant;
+use workers::Workers;
 
 /// Time after a VM arrives on this host during which its unknown TCP connections are not reset, so
 /// that the previous host's gateway can claim them. It exceeds the interval at which gateways probe
@@ -64,6 +70,7 @@ pub struct Gateway {
     return_paths: Arc<ReturnPaths>,
     balancer: Arc<Balancer>,
     published: Published,
+    workers: Arc<Workers>,
     view: RwLock<GatewayView>,
     /// Allows guests to connect to loopback addresses. Only tests set this, because their servers
     /// listen there.
@@ -105,22 +112,30 @@ impl Gateway {
         datapath: Arc<Datapath>,
         dns: Arc<DnsServer>,
         publishing: PublishOptions,
+        limits: Limits,
     ) -> Arc<Gateway> {
-        Gateway::with(datapath, dns, publishing, false)
+        Gateway::with(datapath, dns, publishing, limits, false)
     }
 
     fn with(
         datapath: Arc<Datapath>,
         dns: Arc<DnsServer>,
         publishing: PublishOptions,
+        limits: Limits,
         loopback: bool,
     ) -> Arc<Gateway> {
         let rules = GatewayRules::new(&datapath.fabric(), loopback);
         let view = RwLock::new(GatewayView { rules, attached_at: BTreeMap::new() });
-        let flows = Flows::new(datapath);
+        let flows = Flows::new(datapath, limits);
         let (fragments, return_paths) = (Fragments::default(), Arc::new(ReturnPaths::default()));
         let balancer = Balancer::new(Arc::clone(&flows), Arc::clone(&return_paths));
-        let published = Published::new(Arc::clone(&flows), Arc::clone(&balancer), publishing);
+        let workers = Arc::new(Workers::start(limits.threads));
+        let published = Published::new(
+            Arc::clone(&flows),
+            Arc::clone(&balancer),
+            Arc::clone(&workers),
+            publishing,
+        );
         Arc::new(Gateway {
             flows,
             fragments,
@@ -128,12 +143,13 @@ impl Gateway {
             return_paths,
             balancer,
             published,
+            workers,
             view,
             loopback,
         })
     }
 
-    /// Adds the routes that the open connections of services need to the datapath's next fabric.
+    /// Adds the routes that open connections need to the datapath's next fabric.
     pub fn keep_routes(&self, next: &mut Fabric) {
         next.keep_routes(&self.flows.datapath().fabric(), self.flows.routes_in_use());
     }
@@ -150,10 +166,15 @@ impl Gateway {
         self.update_view(fabric);
         self.fragments.follow(fabric);
         for ((host, network), flows) in self.flows.follow(fabric) {
-            self.announce_flows(&host, network, &flows);
+            flow_notices::announce(self.flows.datapath(), &host, network, &flows);
         }
         self.balancer.follow(fabric.services());
         self.published.follow(fabric);
+    }
+
+    /// See [`Flows::release`].
+    pub fn release(&self) -> (u64, u64) {
+        self.flows.release()
     }
 
     fn update_view(&self, fabric: &Fabric) {
@@ -188,6 +209,8 @@ impl Gateway {
                 Some(host) => self.forward_to_host(&host, network, packet),
                 None => self.open_flow(socket_id, flow, packet),
             },
+            // The flow has just moved to another gateway, to which the sender will repeat the packet.
+            Origin::Host if self.return_paths.holder(&flow).is_some() => {}
             // Another host forwards a packet only if this gateway owned its flow. The flow has
             // since been closed, so refuse the packet.
             Origin::Host => self.refuse(&flow, packet),
@@ -197,9 +220,8 @@ impl Gateway {
     /// Records that `host`'s gateway sent this packet to a local guest. The guest's replies on this
     /// flow then go to that host, even if the local gateway handled the flow before.
     pub fn record_return_path(&self, host: &SwitchAddress, network: NetworkId, packet: &[u8]) {
-        if let Some(flow) = Flow::received(network, packet) {
-            self.flows.close(&flow);
-            self.return_paths.record(flow, host);
+        if let Some(flow) = Flow::received(network, packet).filter(|it| self.flows.give_up(it)) {
+            self.return_paths.record_inbound(flow, host);
             self.return_paths.track(&flow, FlowEnd::Gateway, packet);
         }
     }
@@ -283,16 +305,21 @@ impl Gateway {
             }
             FlowVerdict::Refused => return self.refuse(&flow, packet),
         };
-        let Some(handle) = self.flows.open(flow) else { return self.refuse(&flow, packet) };
-        if matches!(remote, RemoteEnd::Service(..)) {
+        let Some(mut handle) = self.flows.open(flow) else { return self.refuse(&flow, packet) };
+        handle.mark_outgoing();
+        if flow.kind == FlowProtocol::Tcp || matches!(remote, RemoteEnd::Service(..)) {
             handle.keep_route();
         }
         self.flows.deliver(&flow, packet);
         match flow.kind {
-            FlowProtocol::Tcp => actix_rt::spawn(tcp::serve(handle, remote)),
-            FlowProtocol::Udp => actix_rt::spawn(udp::serve(handle, remote)),
-            FlowProtocol::Echo => actix_rt::spawn(echo::serve(handle)),
-        };
+            // A connection to a service stays on this thread, which also handles its handover.
+            FlowProtocol::Tcp if matches!(remote, RemoteEnd::Service(..)) => {
+                drop(actix_rt::spawn(tcp::serve(handle, remote)));
+            }
+            FlowProtocol::Tcp => self.workers.spawn(move || tcp::serve(handle, remote)),
+            FlowProtocol::Udp => drop(actix_rt::spawn(udp::serve(handle, remote))),
+            FlowProtocol::Echo => drop(actix_rt::spawn(echo::serve(handle))),
+        }
     }
 
     /// Resets a TCP connection. Packets of other protocols are dropped silently.

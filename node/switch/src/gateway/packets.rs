@@ -6,10 +6,12 @@ use berth_model::NetworkId;
 use serde::{Deserialize, Serialize};
 use smoltcp::phy::ChecksumCapabilities;
 use smoltcp::wire::{
-    Icmpv4Message, Icmpv4Packet, Icmpv6Message, Icmpv6Packet, IpAddress, IpProtocol, Ipv4Packet,
-    Ipv4Repr, Ipv6Packet, Ipv6Repr, TcpPacket, UDP_HEADER_LEN, UdpPacket, UdpRepr,
+    IPV6_HEADER_LEN, Icmpv4Message, Icmpv4Packet, Icmpv6Message, Icmpv6Packet, IpAddress,
+    IpProtocol, Ipv4Packet, Ipv4Repr, Ipv6Packet, Ipv6Repr, TcpPacket, UDP_HEADER_LEN, UdpPacket,
+    UdpRepr,
 };
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::ops::Range;
 
 /// Maximum length of an IP packet.
 pub const PACKET_MAX: usize = 0xffff;
@@ -132,6 +134,39 @@ pub fn is_syn(packet: &[u8]) -> bool {
 pub fn segment(packet: &[u8]) -> Option<TcpPacket<&[u8]>> {
     let parsed = parse(packet).filter(|parsed| parsed.protocol == IpProtocol::Tcp)?;
     TcpPacket::new_checked(parsed.content).ok()
+}
+
+/// Returns a copy of a TCP packet with only a part of its data. Its checksums are not updated.
+pub fn cut(packet: &[u8], part: Range<usize>, is_fin: bool) -> Option<Vec<u8>> {
+    let (segment, is_ipv4) = (segment(packet)?, packet[0] >> 4 == 4);
+    let tcp = match is_ipv4 {
+        true => usize::from(Ipv4Packet::new_unchecked(packet).header_len()),
+        false => IPV6_HEADER_LEN,
+    };
+    let headers = &packet[..tcp + usize::from(segment.header_len())];
+    let mut copy = [headers, segment.payload().get(part.clone())?].concat();
+    let length = copy.len();
+    match is_ipv4 {
+        true => Ipv4Packet::new_unchecked(&mut copy).set_total_len(length as u16),
+        false => Ipv6Packet::new_unchecked(&mut copy).set_payload_len((length - tcp) as u16),
+    }
+    let mut header = TcpPacket::new_unchecked(&mut copy[tcp..]);
+    header.set_seq_number(segment.seq_number() + part.start);
+    header.set_fin(is_fin);
+    Some(copy)
+}
+
+/// Gives an IPv4 TCP packet the addresses and ports of a packet to the guest of `flow`. Its checksums
+/// are not updated.
+pub fn readdress(packet: &mut [u8], flow: &Flow) -> Option<()> {
+    let (SocketAddr::V4(from), SocketAddr::V4(to)) = (flow.remote, flow.guest) else { return None };
+    let mut packet = Ipv4Packet::new_checked(packet).ok()?;
+    packet.set_src_addr(*from.ip());
+    packet.set_dst_addr(*to.ip());
+    let mut segment = TcpPacket::new_checked(packet.payload_mut()).ok()?;
+    segment.set_src_port(from.port());
+    segment.set_dst_port(to.port());
+    Some(())
 }
 
 /// Returns the payload of an IP packet.

@@ -17,6 +17,7 @@ use super::flows::{FlowHandle, Flows};
 use super::packets::{self, Flow, FlowProtocol, PACKET_MAX};
 use super::pktinfo::{self, DatagramAddresses};
 use super::udp::Callee;
+use super::workers::Workers;
 use super::{host_addresses, tcp, udp};
 use crate::fabric::Fabric;
 use crate::fabric::services::ServiceTarget;
@@ -62,6 +63,7 @@ pub struct PublishOptions {
 pub struct Published {
     flows: Arc<Flows>,
     balancer: Arc<Balancer>,
+    workers: Arc<Workers>,
     options: Arc<PublishOptions>,
     served: Mutex<BTreeMap<HostPort, watch::Sender<Destination>>>,
 }
@@ -74,8 +76,13 @@ enum Destination {
 }
 
 impl Published {
-    pub fn new(flows: Arc<Flows>, balancer: Arc<Balancer>, options: PublishOptions) -> Published {
-        Published { flows, balancer, options: Arc::new(options), served: Mutex::default() }
+    pub fn new(
+        flows: Arc<Flows>,
+        balancer: Arc<Balancer>,
+        workers: Arc<Workers>,
+        options: PublishOptions,
+    ) -> Published {
+        Published { flows, balancer, workers, options: Arc::new(options), served: Mutex::default() }
     }
 
     /// Starts and stops listeners to match the published ports in the state. Open connections are
@@ -113,6 +120,7 @@ impl Published {
                     target: target.clone(),
                     flows: Arc::clone(&self.flows),
                     balancer: Arc::clone(&self.balancer),
+                    workers: Arc::clone(&self.workers),
                     options: Arc::clone(&self.options),
                 };
                 actix_rt::spawn(listener.serve());
@@ -135,8 +143,8 @@ pub fn connect_to_guest(
     client: Option<SocketAddr>,
 ) -> Option<FlowHandle> {
     let guest = SocketAddr::new(target.address.into(), target.port);
-    sources(target.subnet, target.gateway, client)
-        .find_map(|remote| flows.open(Flow { kind, network: target.network, guest, remote }))
+    let sources = sources(target.subnet, target.gateway, client);
+    flows.open_unused(sources.map(|remote| Flow { kind, network: target.network, guest, remote }))
 }
 
 /// Returns the source addresses to try for a flow to a guest in `subnet`: the client's address if
@@ -154,9 +162,9 @@ pub fn sources(
         // address cannot be the source.
         IpAddr::V6(_) => false,
     };
-    let random = move || SocketAddr::new(own.into(), rand::random_range(32_768..61_000));
+    let random = move || SocketAddr::new(own.into(), rand::random_range(1024..=u16::MAX));
     let client = client.filter(|client| replies_via_gateway(client.ip()));
-    client.into_iter().chain(std::iter::repeat_with(random).take(16))
+    client.into_iter().chain(std::iter::repeat_with(random).take(256))
 }
 
 /// The listener of one published port.
@@ -168,6 +176,7 @@ struct PortListener {
     target: watch::Receiver<Destination>,
     flows: Arc<Flows>,
     balancer: Arc<Balancer>,
+    workers: Arc<Workers>,
     options: Arc<PublishOptions>,
 }
 
@@ -240,7 +249,7 @@ impl PortListener {
         loop {
             tokio::select! {
                 accepted = listener.accept() => match accepted {
-                    Ok((stream, client)) => self.admit(stream, client),
+                    Ok((stream, client)) => self.admit(stream, client).await,
                     // The usual cause is running out of file descriptors.
                     Err(_) => sleep(RETRY).await,
                 },
@@ -249,20 +258,24 @@ impl PortListener {
         }
     }
 
-    fn admit(&self, stream: TcpStream, client: SocketAddr) {
-        let guest_flow = match &*self.target.borrow() {
+    async fn admit(&self, stream: TcpStream, client: SocketAddr) {
+        let destination = self.target.borrow().clone();
+        let guest_flow = match &destination {
             Destination::Guest(target) => {
                 connect_to_guest(&self.flows, FlowProtocol::Tcp, target, Some(client))
             }
             Destination::Service(target) => {
-                let balancer = Arc::clone(&self.balancer);
-                actix_rt::spawn(tcp::relay_to_service(balancer, *target, stream, client));
-                return;
+                let (balancer, target) = (Arc::clone(&self.balancer), *target);
+                let relay = move |stream| tcp::relay_to_service(balancer, target, stream, client);
+                return self.workers.spawn_with(stream, relay).await;
             }
         };
         if let Some(guest_flow) = guest_flow {
-            let connection = tcp::Connection::connect(guest_flow);
-            actix_rt::spawn(tcp::relay_to_host_socket(connection, stream));
+            self.workers
+                .spawn_with(stream, move |stream| {
+                    tcp::relay_to_host_socket(tcp::Connection::connect(guest_flow), stream)
+                })
+                .await;
         } else {
             let _gone = stream.set_zero_linger();
         }

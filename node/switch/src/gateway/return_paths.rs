@@ -4,10 +4,9 @@
 //! using the client's address, and the guest replies to its own host's gateway. That gateway looks
 //! up in this table where to forward the reply.
 //!
-//! An entry lasts while either end sends a packet at least once a minute, which the gateways
-//! ensure.
+//! An entry expires after a minute without a packet. The gateways probe idle TCP connections.
 
-use super::packets::{self, Flow};
+use super::packets::{self, Flow, FlowProtocol};
 use berth_model::network::{Nic, SwitchAddress};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -38,6 +37,8 @@ struct ReturnPath {
     last_used: Instant,
     /// Whether each [`FlowEnd`] has closed its direction of a TCP connection.
     closed: [bool; 2],
+    /// Whether the flow began with a packet from that host's gateway.
+    is_inbound: bool,
 }
 
 #[derive(Default)]
@@ -50,11 +51,20 @@ struct ReturnPathTable {
 impl ReturnPaths {
     /// Records that `host`'s gateway handles `flow` of a local guest.
     pub fn record(&self, flow: Flow, host: &SwitchAddress) {
+        self.insert(flow, host, false);
+    }
+
+    /// Like [`Self::record`], for a packet from that gateway.
+    pub fn record_inbound(&self, flow: Flow, host: &SwitchAddress) {
+        self.insert(flow, host, true);
+    }
+
+    fn insert(&self, flow: Flow, host: &SwitchAddress, is_inbound: bool) {
         let mut table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
-        let new = ReturnPath { host: *host, last_used: now, closed: [false; 2] };
+        let new = ReturnPath { host: *host, last_used: now, closed: [false; 2], is_inbound };
         let path = table.hosts.entry(flow).or_insert(new);
-        *path = if path.host == *host { ReturnPath { closed: path.closed, ..new } } else { new };
+        *path = if path.host == *host { ReturnPath { last_used: now, ..*path } } else { new };
         if table.hosts.len() > table.sweep_threshold.max(SWEEP_SIZE_MIN) {
             table.hosts.retain(|_, path| now - path.last_used < IDLE_TIMEOUT);
             table.sweep_threshold = 2 * table.hosts.len();
@@ -81,6 +91,10 @@ impl ReturnPaths {
         (path.closed != [true; 2] && path.last_used.elapsed() < IDLE_TIMEOUT).then_some(path.host)
     }
 
+    pub fn remove(&self, flow: &Flow) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).hosts.remove(flow);
+    }
+
     /// Removes the entries that lead from `nic` to `host`.
     pub fn forget(&self, host: &SwitchAddress, nic: &Nic) {
         let mut table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -89,16 +103,18 @@ impl ReturnPaths {
         });
     }
 
-    /// Returns the host whose gateway expects the guest's packets on `flow`, and refreshes the
-    /// entry.
+    /// Returns the host whose gateway expects the guest's packets on `flow`. That gateway may be gone, so
+    /// they refresh only the entry of an inbound UDP flow, which gateways of earlier releases do not announce.
     pub fn host(&self, flow: &Flow) -> Option<SwitchAddress> {
         let mut table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let ReturnPath { host, last_used, .. } = table.hosts.get_mut(flow)?;
+        let ReturnPath { host, last_used, is_inbound, .. } = table.hosts.get_mut(flow)?;
         let now = Instant::now();
         if now - *last_used >= IDLE_TIMEOUT {
             return None;
         }
-        *last_used = now;
+        if flow.kind != FlowProtocol::Tcp && *is_inbound {
+            *last_used = now;
+        }
         Some(*host)
     }
 }

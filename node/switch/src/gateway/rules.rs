@@ -108,9 +108,7 @@ impl GatewayRules {
 
     fn virtual_ip(&self, flow: &Flow) -> Option<ServiceTarget> {
         let IpAddr::V4(address) = flow.remote.ip() else { return None };
-        let service = self.services.at(flow.network, address)?;
-        let virtual_ip = Some((flow.network, address));
-        Some(ServiceTarget { service, virtual_ip, port: flow.remote.port(), published: None })
+        self.services.target(flow.network, address, flow.remote.port())
     }
 
     fn published(&self, flow: &Flow) -> Option<FlowVerdict> {

@@ -22,6 +22,9 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc::{self, UnboundedReceiver};
 use tokio::time::{sleep, timeout};
 
+mod handover;
+mod load;
+mod loss;
 mod migration;
 mod ports;
 mod services;
@@ -103,16 +106,17 @@ fn state() -> NetworkState {
 }
 
 fn gateway(state: NetworkState, own: SwitchAddress) -> (Arc<Gateway>, Packets) {
-    gateway_with_options(state, own, PublishOptions::default())
+    gateway_with_options(state, own, PublishOptions::default(), Limits::default())
 }
 
 fn gateway_with_options(
     state: NetworkState,
     own: SwitchAddress,
     publishing: PublishOptions,
+    limits: Limits,
 ) -> (Arc<Gateway>, Packets) {
     let (datapath, packets) = Datapath::test_sink(Fabric::new(Arc::new(state), Some(own)));
-    let gateway = Gateway::with(Arc::clone(&datapath), DnsServer::new(), publishing, true);
+    let gateway = Gateway::with(Arc::clone(&datapath), DnsServer::new(), publishing, limits, true);
     gateway.follow(&datapath.fabric());
     (gateway, packets)
 }
@@ -127,26 +131,31 @@ struct Guest {
     started_at: Instant,
 }
 
+type Loss = Box<dyn FnMut(&[u8]) -> bool>;
+
 struct TestDevice {
     gateway: Arc<Gateway>,
     received: VecDeque<Vec<u8>>,
+    /// Decides whether the link loses a packet, in either direction.
+    loses: Loss,
 }
 
 struct TestRxToken(Vec<u8>);
 
-struct TestTxToken<'a>(&'a Gateway);
+struct TestTxToken<'a>(&'a mut TestDevice);
 
 impl phy::Device for TestDevice {
     type RxToken<'a> = TestRxToken;
     type TxToken<'a> = TestTxToken<'a>;
 
     fn receive(&mut self, _: Moment) -> Option<(TestRxToken, TestTxToken<'_>)> {
-        let packet = self.received.pop_front()?;
-        Some((TestRxToken(packet), TestTxToken(&self.gateway)))
+        let packet =
+            std::iter::from_fn(|| self.received.pop_front()).find(|it| !(self.loses)(it))?;
+        Some((TestRxToken(packet), TestTxToken(self)))
     }
 
     fn transmit(&mut self, _: Moment) -> Option<TestTxToken<'_>> {
-        Some(TestTxToken(&self.gateway))
+        Some(TestTxToken(self))
     }
 
     fn capabilities(&self) -> DeviceCapabilities {
@@ -167,14 +176,17 @@ impl phy::TxToken for TestTxToken<'_> {
     fn consume<R, F: FnOnce(&mut [u8]) -> R>(self, length: usize, fill: F) -> R {
         let mut packet = vec![0; length];
         let filled = fill(&mut packet);
-        self.0.receive(Origin::NicSocket(SOCKET_ID.into()), NETWORK, &packet);
+        if !(self.0.loses)(&packet) {
+            self.0.gateway.receive(Origin::NicSocket(SOCKET_ID.into()), NETWORK, &packet);
+        }
         filled
     }
 }
 
 impl Guest {
     fn new(gateway: Arc<Gateway>, packets: Packets) -> Guest {
-        let mut device = TestDevice { gateway, received: VecDeque::new() };
+        let mut device =
+            TestDevice { gateway, received: VecDeque::new(), loses: Box::new(|_| false) };
         let config = Config::new(HardwareAddress::Ip);
         let mut interface = Interface::new(config, &mut device, Moment::ZERO);
         interface.update_ip_addrs(|addresses| {
@@ -205,12 +217,23 @@ impl Guest {
     /// Runs the guest's TCP stack until `check` returns a value. `check` is called after every
     /// event.
     async fn until<T>(&mut self, mut check: impl FnMut(&mut Socket<'static>) -> Option<T>) -> T {
+        let socket = self.socket;
+        let found = self.run(WAIT_TIMEOUT, |sockets| check(sockets.get_mut(socket))).await;
+        found.expect("timed out waiting for the socket condition")
+    }
+
+    /// Like `until`, for all sockets. Returns `None` after `limit`.
+    async fn run<T>(
+        &mut self,
+        limit: Duration,
+        mut check: impl FnMut(&mut SocketSet<'static>) -> Option<T>,
+    ) -> Option<T> {
         let running = async {
             loop {
                 let now = Moment::from_micros(self.started_at.elapsed().as_micros() as i64);
                 let Guest { interface, sockets, device, .. } = self;
                 while interface.poll(now, device, sockets) == PollResult::SocketStateChanged {}
-                let found = check(sockets.get_mut(self.socket));
+                let found = check(sockets);
                 // Send the packets that `check` queued.
                 while interface.poll(now, device, sockets) == PollResult::SocketStateChanged {}
                 if let Some(found) = found {
@@ -229,7 +252,7 @@ impl Guest {
                 }
             }
         };
-        timeout(WAIT_TIMEOUT, running).await.expect("timed out waiting for the socket condition")
+        timeout(limit, running).await.ok()
     }
 }
 
@@ -252,8 +275,11 @@ async fn server() -> (TcpListener, SocketAddrV4) {
 
 /// Returns a guest with an open connection, and the host socket at the other end.
 async fn connected() -> (Guest, TcpStream) {
+    connected_from(Guest::with_own_gateway()).await
+}
+
+async fn connected_from(mut guest: Guest) -> (Guest, TcpStream) {
     let (listener, address) = server().await;
-    let mut guest = Guest::with_own_gateway();
     guest.connect(address);
     guest.until(|socket| socket.may_send().then_some(())).await;
     let (peer, _) = listener.accept().await.unwrap();
@@ -261,9 +287,18 @@ async fn connected() -> (Guest, TcpStream) {
 }
 
 #[actix_rt::test]
-async fn sixteen_mebibytes_are_echoed_intact() {
+async fn sixteen_mebibytes_are_echoed_intact_with_and_without_worker_threads() {
+    for threads in [0, 2] {
+        let limits = Limits { threads, ..Limits::default() };
+        let (gateway, packets) =
+            gateway_with_options(state(), host(1), PublishOptions::default(), limits);
+        echo_sixteen_mebibytes(Guest::new(gateway, packets)).await;
+    }
+}
+
+async fn echo_sixteen_mebibytes(guest: Guest) {
     const ALL: usize = 16 << 20;
-    let (mut guest, mut peer) = connected().await;
+    let (mut guest, mut peer) = connected_from(guest).await;
     let echo = actix_rt::spawn(async move {
         let (mut from, mut to) = peer.split();
         tokio::io::copy(&mut from, &mut to).await.unwrap();

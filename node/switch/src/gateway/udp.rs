@@ -7,10 +7,12 @@
 
 use super::balancer::Balancer;
 use super::flows::FlowHandle;
+use super::handover::Handover;
 use super::packets::{self, Flow, FlowProtocol, PACKET_MAX};
-use super::{DnsQueries, RemoteEnd, published};
+use super::{DnsQueries, RemoteEnd, flow_notices, published};
 use crate::fabric::services::{Member, ServiceTarget};
 use futures_util::StreamExt as _;
+use futures_util::future::OptionFuture;
 use futures_util::stream::FuturesUnordered;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -18,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::UdpSocket;
 use tokio::task::coop::consume_budget;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until};
 
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of pending DNS queries per guest port.
@@ -72,6 +74,14 @@ impl Callee {
         }
     }
 
+    /// Directs the guest's replies to this host.
+    fn announce(&self) {
+        let FlowHandle { flow, guest_host, .. } = &self.handle;
+        if let Some(host) = *guest_host.borrow() {
+            flow_notices::announce(self.handle.flows().datapath(), &host, flow.network, &[*flow]);
+        }
+    }
+
     /// Moves the flow if its backend is withdrawn or suspect. Returns whether the flow has moved.
     fn replace_backend(&mut self) -> bool {
         if let Some(Balanced { balancer, target, member, client }) = &mut self.balanced
@@ -98,12 +108,12 @@ pub async fn serve(handle: FlowHandle, remote: RemoteEnd) {
             let kind = handle.flow.kind;
             let callee = published::connect_to_guest(handle.flows(), kind, &target, None);
             if let Some(callee) = callee {
-                relay_between_guests(handle, Callee::guest(callee)).await;
+                relay_between_guests(handle, Callee::guest(callee), false).await;
             }
         }
         RemoteEnd::Service(balancer, target) => {
             if let Some(callee) = Callee::backend(balancer, target, None) {
-                relay_between_guests(handle, callee).await;
+                relay_between_guests(handle, callee, false).await;
             }
         }
         RemoteEnd::Dns(queries) => resolve(handle, &queries).await,
@@ -171,8 +181,38 @@ async fn connect(remote: SocketAddr) -> io::Result<UdpSocket> {
     Ok(socket)
 }
 
+/// Continues a flow through a virtual IP that another gateway has offered.
+pub async fn resume(balancer: Arc<Balancer>, client: FlowHandle, backend: FlowHandle) {
+    let (fabric, flow) = (client.flows().datapath().fabric(), client.flow);
+    let IpAddr::V4(address) = flow.remote.ip() else { return };
+    let Some(target) = fabric.services().target(flow.network, address, flow.remote.port()) else {
+        return;
+    };
+    let pool = fabric.services().pool(&target.pool());
+    let mut members = pool.into_iter().flat_map(|pool| pool.ready.iter().chain(&pool.suspect));
+    let member = members.find(|it| it.nic.address == backend.flow.guest_ipv4()).copied();
+    drop(fabric);
+    let balanced = member.map(|member| Balanced {
+        balancer: Arc::clone(&balancer),
+        target,
+        member,
+        client: None,
+    });
+    let callee = match balanced {
+        Some(_) => Some(Callee { handle: backend, balanced }),
+        None => Callee::backend(balancer, target, None),
+    };
+    if let Some(callee) = callee {
+        relay_between_guests(client, callee, true).await;
+    }
+}
+
 /// Relays datagrams between two guests.
-async fn relay_between_guests(mut caller: FlowHandle, mut callee: Callee) {
+async fn relay_between_guests(mut caller: FlowHandle, mut callee: Callee, is_resumed: bool) {
+    let virtual_ip = callee.balanced.as_ref().filter(|it| it.target.virtual_ip.is_some());
+    let mut handover = virtual_ip.map(|it| Handover::new(Arc::clone(&it.balancer), &caller));
+    handover.iter_mut().filter(|_| is_resumed).for_each(Handover::restart);
+    let mut used_at = Instant::now();
     loop {
         tokio::select! {
             received = caller.receive() => {
@@ -188,8 +228,16 @@ async fn relay_between_guests(mut caller: FlowHandle, mut callee: Callee) {
                     caller.send_to_guest(&packet);
                 }
             }
-            () = sleep(IDLE_TIMEOUT) => return,
+            Some(()) = OptionFuture::from(handover.as_mut().map(Handover::tick)) => {
+                handover.iter().for_each(|it| it.offer(&caller, &callee.handle, None));
+                if is_resumed && caller.guest_host.borrow().is_none() {
+                    callee.announce();
+                }
+                continue;
+            }
+            () = sleep_until(used_at + IDLE_TIMEOUT) => return,
         }
+        used_at = Instant::now();
     }
 }
 

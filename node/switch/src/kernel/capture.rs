@@ -59,8 +59,8 @@ impl Capture {
 }
 
 impl Backlog for Capture {
-    fn measure(&self) -> Unread {
-        Unread { queued: self.tap.queued(), in_doubt: READS_IN_DOUBT }
+    fn measure(&self, then: Box<dyn FnOnce(Unread) + '_>) {
+        then(Unread { queued: self.tap.queued(), in_doubt: READS_IN_DOUBT });
     }
 }
 

@@ -90,7 +90,7 @@ impl Departure {
             // The guest would drop a malformed frame too.
             SentFrame::WithVnetHeader(read) => offload::segment(&read, &send).unwrap_or(()),
         };
-        self.mirror.start(self.backlog.measure(), pause, Box::new(sink));
+        self.backlog.measure(Box::new(|unread| self.mirror.start(unread, pause, Box::new(sink))));
         self.phase = Phase::Mirroring;
     }
 

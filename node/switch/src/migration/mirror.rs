@@ -18,8 +18,9 @@ pub const FRAMES_MAX: usize = 1000;
 pub const READS_IN_DOUBT: usize = 2;
 /// Maximum size of the recorded frames. A tap passes frames of up to 64 KiB.
 const BYTES_MAX: usize = 4 << 20;
-/// A frame that QEMU has read counts as received if it was sent this long before the pause.
-const READ_DELAY_MAX: Duration = Duration::from_millis(250);
+/// A frame that QEMU has read counts as received if it was sent this long before QEMU stopped reading.
+/// On a busy host, the vCPUs can take most of a second to stop.
+const READ_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// Records frames until the VM pauses, and passes them on afterwards.
 #[derive(Default)]
@@ -42,7 +43,8 @@ pub enum SentFrame {
 
 /// A driver's view of the queue to one VM. The driver feeds the [`Mirror`] while this exists.
 pub trait Backlog: Send + Sync {
-    fn measure(&self) -> Unread;
+    /// Calls `then` with the counts. The mirror gets no frame until it returns.
+    fn measure(&self, then: Box<dyn FnOnce(Unread) + '_>);
 }
 
 /// Counts of the newest frames in a [`Mirror`].
@@ -73,6 +75,8 @@ impl Mirror {
         let recorded = std::mem::take(&mut state.recorded);
         let first_queued = recorded.len().saturating_sub(unread.queued);
         let first_in_doubt = first_queued.saturating_sub(unread.in_doubt);
+        // QEMU was already behind if a frame that it has not read is older than the pause.
+        let pause = recorded.get(first_queued).map_or(pause, |(at, _)| pause.max(at.elapsed()));
         for (position, (sent_at, frame)) in recorded.into_iter().enumerate().skip(first_in_doubt) {
             if position >= first_queued || sent_at.elapsed().saturating_sub(pause) < READ_DELAY_MAX
             {
@@ -114,12 +118,20 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn frame_in_doubt_is_mirrored_only_if_it_is_recent() {
-        for (age_ms, expected) in [(270, vec![2, 3]), (290, vec![3])] {
+        for (age_ms, expected) in [(1020, vec![3]), (1040, vec![])] {
             let mirror = Mirror::default();
             (1..=3).for_each(|number| mirror.push(SentFrame::Plain(vec![number])));
             tokio::time::advance(Duration::from_millis(age_ms)).await;
-            assert_eq!(mirrored(&mirror, 1), expected);
+            assert_eq!(mirrored(&mirror, 0), expected);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn old_frame_in_doubt_is_mirrored_if_qemu_read_nothing_after_it() {
+        let mirror = Mirror::default();
+        (1..=3).for_each(|number| mirror.push(SentFrame::Plain(vec![number])));
+        tokio::time::advance(5 * READ_DELAY_MAX).await;
+        assert_eq!(mirrored(&mirror, 1), [2, 3]);
     }
 
     #[tokio::test]

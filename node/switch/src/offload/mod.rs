@@ -6,7 +6,7 @@
 //!
 //! A frame costs a guest far more than it costs the switch. So guests exchange large frames where
 //! they can, while filters, rate limits and other hosts see only ordinary frames with complete
-//! checksums. TCP for the gateway stays whole, because it ends there.
+//! checksums. TCP for the gateway stays whole, because it ends there or is rewritten.
 
 mod coalesce;
 mod large_mss;
@@ -14,7 +14,7 @@ mod segment;
 
 pub use coalesce::Coalesced;
 pub use large_mss::raise_mss;
-pub use segment::{fit, is_tcp_for_gateway, segment};
+pub use segment::{finish, fit, is_tcp_for_gateway, segment};
 
 /// The length of a `virtio_net_hdr`, whose fields are little-endian.
 const VNET_HEADER: usize = 10;

@@ -44,7 +44,7 @@ pub fn segment(read: &[u8], mut emit: impl FnMut(Vec<u8>)) -> Result<(), DropRea
 }
 
 /// Whether a frame is untagged TCP for the gateway. Such a frame needs neither segmentation nor a
-/// checksum, because the gateway terminates the connection. VLAN-tagged frames are excluded,
+/// checksum, because the gateway terminates or rewrites it. VLAN-tagged frames are excluded,
 /// because the switch enforces the rate limits of their NICs.
 pub fn is_tcp_for_gateway(frame: &[u8]) -> bool {
     frame.starts_with(&GATEWAY_MAC) && Layout::of(frame, None).is_some_and(|it| it.ip == 14)
@@ -64,6 +64,21 @@ pub fn fit(frame: &[u8], mtu: u16, mut emit: impl FnMut(Vec<u8>)) -> Result<(), 
     }
 }
 
+/// Like [`fit`], for a TCP frame whose checksums are not valid.
+pub fn finish(
+    mut frame: Vec<u8>,
+    mtu: u16,
+    mut emit: impl FnMut(Vec<u8>),
+) -> Result<(), DropReason> {
+    let layout = Layout::of(&frame, None).ok_or(DropReason::Malformed)?;
+    if frame.len() - layout.ip > usize::from(mtu) {
+        return fit(&frame, mtu, emit);
+    }
+    set_checksums(&mut frame, layout);
+    emit(frame);
+    Ok(())
+}
+
 fn split(
     frame: &[u8],
     layout: Layout,
@@ -80,7 +95,6 @@ fn split(
         if layout.is_ipv4 {
             set16(&mut segment, ip + 4, be16(frame, ip + 4).wrapping_add(number as u16));
         }
-        layout.finish_ip(&mut segment);
         let sequence = layout.sequence(frame).wrapping_add((number * size) as u32);
         segment[tcp + SEQUENCE..][..4].copy_from_slice(&sequence.to_be_bytes());
         if number > 0 {
@@ -89,12 +103,18 @@ fn split(
         if (number + 1) * size < payload.len() {
             segment[tcp + FLAGS] &= !(FIN | PSH);
         }
-        let pseudo_header = layout.pseudo_header_sum(&segment);
-        set16(&mut segment, tcp + CHECKSUM, pseudo_header);
-        complete_checksum(&mut segment, tcp, CHECKSUM);
+        set_checksums(&mut segment, layout);
         emit(segment);
     }
     Ok(())
+}
+
+/// Sets the IP length and both checksums of a TCP frame.
+fn set_checksums(frame: &mut [u8], layout: Layout) {
+    layout.finish_ip(frame);
+    let pseudo_header = layout.pseudo_header_sum(frame);
+    set16(frame, layout.tcp + CHECKSUM, pseudo_header);
+    complete_checksum(frame, layout.tcp, CHECKSUM);
 }
 
 /// Completes a partial checksum. On entry, the checksum field must hold the sum of the

@@ -82,13 +82,13 @@ impl SendQueue {
 }
 
 impl Backlog for Arc<SendQueue> {
-    fn measure(&self) -> Unread {
+    fn measure(&self, then: Box<dyn FnOnce(Unread) + '_>) {
         let state = self.state();
         // After an error, the datagrams in the socket are lost like any dropped frame.
         let unread = self.unread_datagrams(&state.sent).unwrap_or(0);
         let mut newest_first = state.sent.iter().rev().map(|datagram| datagram.frames);
         let queued = state.unsent + newest_first.by_ref().take(unread).sum::<usize>();
-        Unread { queued, in_doubt: newest_first.take(READS_IN_DOUBT).sum() }
+        then(Unread { queued, in_doubt: newest_first.take(READS_IN_DOUBT).sum() });
     }
 }
 

@@ -109,7 +109,9 @@ impl BatchSocket {
     }
 
     fn flush(&self) {
-        let Some(Batch { peer, size, bytes }) = lock(&self.outgoing).take() else { return };
+        // The lock keeps the batches of several threads in order.
+        let mut outgoing = lock(&self.outgoing);
+        let Some(Batch { peer, size, bytes }) = outgoing.take() else { return };
         let (socket, peer) = (self.socket.as_raw_fd(), SockaddrStorage::from(peer));
         let send = |bytes: &[u8], control: &[ControlMessage<'_>]| {
             sendmsg(socket, &[IoSlice::new(bytes)], control, MsgFlags::empty(), Some(&peer))

@@ -24,6 +24,10 @@ pub fn hosts_concerned(fleet: &Fleet, seen: &mut NetworkLocations) -> BTreeSet<H
     let frontends = versions().filter_map(|(it, id)| it.frontends.get(id));
     let of_services = frontends.flat_map(|it| &it.addresses).map(|address| address.network);
     let members = clusters.into_iter().flat_map(|cluster| fleet.hosts_of(cluster));
+    let mut hosts: BTreeSet<HostId> = members.map(|host| host.id).collect();
+    if hosts.len() == fleet.hosts().len() {
+        return hosts;
+    }
     let neighbours = changes(&before.neighbours, &seen.neighbours).map(|((network, _), _)| network);
     let networks = changes(&before.networks, &seen.networks).map(|(network, _)| network);
     let changed: BTreeSet<NetworkId> = neighbours.chain(networks).chain(of_services).collect();
@@ -32,7 +36,8 @@ pub fn hosts_concerned(fleet: &Fleet, seen: &mut NetworkLocations) -> BTreeSet<H
         let target = fleet.migration_of(vm.id).map(|migration| migration.to);
         vm.state.charged().map(|(host, _)| host).into_iter().chain(target)
     });
-    members.map(|host| host.id).chain(vm_hosts).collect()
+    hosts.extend(vm_hosts);
+    hosts
 }
 
 /// Returns the clusters whose published ports or peer switches have changed.

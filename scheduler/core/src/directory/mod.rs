@@ -12,15 +12,25 @@
 //! Guarantees: incremental updates give the same result as the full directory. An update examines
 //! only the changes to the parts that the host receives.
 //!
+//! [`SharedTables`] has the same content in the form that hosts share. The functions here give it in the
+//! form that nodes of earlier releases accept.
+//!
 //! Does not: send; the session does.
 
 mod concerned;
+mod rows;
 mod services;
+mod table_check;
+mod tables;
 #[cfg(test)]
 mod tests;
 
 pub use concerned::hosts_concerned;
+pub use rows::TableUpdate;
 pub use services::{SentServices, services_for};
+#[doc(hidden)]
+pub use table_check::TableSessions;
+pub use tables::{SentTables, SharedTables};
 
 use crate::fleet::{
     Fleet, LocalMembers, Members, PublishedPorts, ServingClusters, Switches, visit,
@@ -144,6 +154,10 @@ impl SentDirectory {
         }
     }
 
+    fn peer(&self, host: HostId) -> Option<SwitchAddress> {
+        self.peers.values().find_map(|switches| Some(switches.get(&host)?.0))
+    }
+
     fn target(&self, port: &HostPort) -> Option<PortTarget> {
         let (_, target) = self.ports.iter().find_map(|ports| ports.get(port))?.at.as_ref()?;
         Some(PortTarget { alone: self.alone, ..target.clone() })
@@ -241,8 +255,7 @@ fn ports(before: &SentDirectory, now: &SentDirectory) -> Vec<(HostPort, Option<P
 
 fn hosts(before: &SentDirectory, now: &SentDirectory) -> Vec<(HostId, Option<SwitchAddress>)> {
     let switch = |sent: &SentDirectory, host: &HostId| {
-        let peer = sent.peers.values().find_map(|switches| Some(switches.get(host)?.0));
-        peer.or_else(|| sent.partners.get(host).copied())
+        sent.peer(*host).or_else(|| sent.partners.get(host).copied())
     };
     let mut changed = changed_peers(&before.peers, &now.peers);
     changed.extend(before.partners.keys().chain(now.partners.keys()));

@@ -15,11 +15,11 @@ use std::sync::Arc;
 pub struct SentServices(Option<BTreeMap<ServiceId, SentService>>);
 
 #[derive(Clone, Debug)]
-struct SentService {
+pub(super) struct SentService {
     frontend: Arc<Frontend>,
     serves_ports: bool,
     alone: bool,
-    backends: Backends,
+    pub backends: Backends,
 }
 
 impl SentService {
@@ -41,8 +41,27 @@ pub fn services_for(
     directory: &SentDirectory,
     sent: &mut SentServices,
 ) -> Option<ServiceDirectoryUpdate> {
-    let (index, cluster) = (fleet.service_index(), directory.cluster?);
-    let served = index.ingress.iter().filter(|(_, clusters)| clusters.contains(cluster));
+    let now = services_of(fleet, directory);
+    let (whole, before, none) =
+        (sent.0.is_none(), sent.0.take().unwrap_or_default(), Backends::new());
+    let frontends = frontends(&before, &now).collect();
+    let mut update = ServiceDirectoryUpdate { whole, frontends, backends: Vec::new() };
+    for (id, old, new) in pairs(&before, &now) {
+        let [old, new] = [old, new].map(|service| service.map_or(&none, |it| &it.backends));
+        for (task, backend) in changes(old, new) {
+            update.backends.push(((id, task), backend.map(|backend| Backend::clone(backend))));
+        }
+    }
+    sent.0 = Some(now);
+    (update != ServiceDirectoryUpdate::default()).then_some(update)
+}
+
+pub(super) fn services_of(
+    fleet: &Fleet,
+    directory: &SentDirectory,
+) -> BTreeMap<ServiceId, SentService> {
+    let (index, cluster) = (fleet.service_index(), directory.cluster);
+    let served = index.ingress.iter().filter(|(_, by)| cluster.is_some_and(|id| by.contains(id)));
     let served: BTreeSet<ServiceId> = served.map(|(id, _)| *id).collect();
     let attached = directory.networks.keys().flat_map(|network| index.on_network(*network));
     let entry = |id: ServiceId| {
@@ -54,18 +73,14 @@ pub fn services_for(
         };
         Some((id, service))
     };
-    let now: BTreeMap<_, _> = attached.chain(served.iter().copied()).filter_map(entry).collect();
-    let mut update = ServiceDirectoryUpdate { whole: sent.0.is_none(), ..Default::default() };
-    let (before, none) = (sent.0.take().unwrap_or_default(), Backends::new());
-    for (id, old, new) in pairs(&before, &now) {
-        if !old.zip(new).is_some_and(|(old, new)| old.has_frontend_of(new)) {
-            update.frontends.push((id, new.map(SentService::frontend)));
-        }
-        let [old, new] = [old, new].map(|service| service.map_or(&none, |it| &it.backends));
-        for (task, backend) in changes(old, new) {
-            update.backends.push(((id, task), backend.map(|backend| Backend::clone(backend))));
-        }
-    }
-    sent.0 = Some(now);
-    (update != ServiceDirectoryUpdate::default()).then_some(update)
+    attached.chain(served.iter().copied()).filter_map(entry).collect()
+}
+
+pub(super) fn frontends<'a>(
+    before: &'a BTreeMap<ServiceId, SentService>,
+    now: &'a BTreeMap<ServiceId, SentService>,
+) -> impl Iterator<Item = (ServiceId, Option<Frontend>)> {
+    pairs(before, now)
+        .filter(|(_, old, new)| !old.zip(*new).is_some_and(|(old, new)| old.has_frontend_of(new)))
+        .map(|(id, _, new)| (id, new.map(SentService::frontend)))
 }

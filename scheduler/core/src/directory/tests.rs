@@ -20,6 +20,7 @@ fn limited_to_main(hosts: u8) -> Cell {
 struct Switch {
     sent: Option<SentDirectory>,
     directory: Directory,
+    tables: TableSessions,
 }
 
 impl Switch {
@@ -33,6 +34,7 @@ impl Switch {
         let mut full = Directory::default();
         full.update(directory_for(&cell.fleet, host_id(host), &mut None).unwrap());
         assert_eq!(self.directory, full);
+        self.tables.check(&cell.fleet, host_id(host)).unwrap();
         let Directory { networks, neighbours, ports, hosts, addresses } = full;
         let known = [networks.len(), neighbours.len(), ports.len(), hosts.len()];
         was_updated.then_some([known[0], known[1], known[2], known[3], addresses.len()])

@@ -52,8 +52,8 @@ impl Fleet {
         self.time
     }
 
-    /// The time of the next timed action: a reservation's expiry, or the restart of an exited
-    /// container VM.
+    /// The time of the next timed action: a reservation's expiry, the restart of an exited
+    /// container VM, or the end of the brake's window.
     pub fn next_expiry(&self) -> Option<Timestamp> {
         let reservation = self.indexes.expiries.get_min().map(|(until, _)| *until);
         let restart = self.indexes.restarts.get_min().map(|(due, _)| *due);
@@ -61,6 +61,7 @@ impl Fleet {
         reservation
             .into_iter()
             .chain(drain)
+            .chain(self.brake_window_end())
             .chain(restart.filter(|_| self.roll_call.is_none()))
             .min()
     }

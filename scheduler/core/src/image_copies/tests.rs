@@ -10,6 +10,7 @@ use berth_model::protection::ProtectionCommand;
 use berth_model::recovery::RecoveryCommand;
 use berth_model::report::Fact;
 use berth_model::{CommandBody, Demand, Exit, FeatureLevel, HostFacts, MilliCpus};
+use proptest::prelude::*;
 use std::sync::Arc;
 
 /// Host `n` reaches only datastore `n`. Container VM 1 runs on host 1, which has the image.
@@ -94,6 +95,32 @@ fn image_in_use_gets_three_readers_and_regains_them_after_a_loss() {
     assert_eq!(copy(&mut cell), [4, 5]);
     assert!(matches!(fail_over(&mut cell, 1), Some(4 | 5)));
     assert_eq!(copy(&mut cell), [3]);
+}
+
+proptest! {
+    #[test]
+    fn vm_survives_any_series_of_losses_of_up_to_two_hosts(
+        order in (3..9_u8).prop_flat_map(|n| Just(Vec::from_iter(1..=n)).prop_shuffle()),
+        together in prop::collection::vec(1..3_usize, 8),
+    ) {
+        let (mut cell, mut live) = (local(order.len() as u8, |_, _| ()), order);
+        for count in together {
+            copy(&mut cell);
+            let home = cell.host_of(1).unwrap();
+            let lost = live.split_off(live.len().saturating_sub(count).max(1));
+            for host in lost.iter().filter(|it| **it != home) {
+                cell.silence(*host);
+                // Losses that are over a minute apart do not engage the brake.
+                cell.time += 61_000;
+            }
+            if lost.contains(&home) {
+                let host = fail_over(&mut cell, home).filter(|it| live.contains(it));
+                prop_assert!(host.is_some(), "lost {lost:?}, and {live:?} are left");
+                cell.started(1, host.unwrap(), cell.fleet.container(vm_id(1)).unwrap().epoch);
+                cell.time += 61_000;
+            }
+        }
+    }
 }
 
 #[test]

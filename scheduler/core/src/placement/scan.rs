@@ -77,7 +77,7 @@ fn best_of(
             failover_capacity.track(fleet, host.cluster);
             let overhead = host.facts.vm_overhead;
             let newcomer = query.newcomer(overhead, chosen.delta, &chosen.disks);
-            failover_capacity.admit(fleet, host, &newcomer).is_ok()
+            failover_capacity.admits(fleet, host, &newcomer)
         })?
     };
     let numa = match query.load {

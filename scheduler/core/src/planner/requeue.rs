@@ -95,7 +95,8 @@ impl RequeueTriggers {
         self.clock += 1;
         let diff = newer.diff(older);
         let has_new_level = newer.feature_level() != older.feature_level();
-        if diff.topology || has_new_level || newer.has_other_images(older) {
+        let is_released = older.are_moves_held() && !newer.are_moves_held();
+        if diff.topology || has_new_level || is_released || newer.has_other_images(older) {
             self.mark(ChangeKinds::TOPOLOGY);
         }
         let better = |id| match (older.host(id), newer.host(id)) {

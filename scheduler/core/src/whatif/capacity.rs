@@ -1,10 +1,10 @@
 //! The capacity query: counts how many more placements of one shape fit.
 
 use super::simulation::Simulation;
-use super::{Effort, moves};
+use super::{ByCluster, Effort, moves};
 use crate::fleet::Fleet;
 use crate::placement::{PlacementIndex, PlacementQuery};
-use berth_model::{Demand, EndpointId, Host, HostId, PlacementSpec};
+use berth_model::{ClusterId, Demand, EndpointId, Host, HostId, PlacementSpec};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -38,7 +38,7 @@ pub struct Capacity {
     pub now: u64,
     /// For each cluster, the number of additional VMs of the queried size that fit if only that
     /// cluster is used.
-    pub clusters: super::ByCluster,
+    pub clusters: ByCluster,
     /// The capacity that remains after the worst loss of a single host. `None` if no host is
     /// connected.
     pub after_loss: Option<AfterLoss>,
@@ -85,16 +85,33 @@ pub(super) fn answer(
         sum.unwrap_or_else(|| index.try_room(&[query], max, effort.is_cancelled)).min(max)
     };
     let mut index = PlacementIndex::new(Arc::clone(fleet));
-    let now = room(&mut index, spec);
     let clusters = fleet.clusters().map(|cluster| cluster.id);
     let clusters = clusters.filter(|id| spec.demand.cluster.is_none_or(|wanted| wanted == *id));
-    let in_cluster = |id| {
+    let in_cluster = |index: &mut PlacementIndex, id| {
         let demand = Demand { cluster: Some(id), ..spec.demand.clone() };
-        (id, room(&mut index, &PlacementSpec { demand, labels: spec.labels.clone() }))
+        room(index, &PlacementSpec { demand, labels: spec.labels.clone() })
     };
-    let clusters = clusters.map(in_cluster).collect();
-    let is_summed =
-        scope.on.is_empty() && index.sum_room(&PlacementQuery::hold(endpoint, spec)).is_some();
+    let clusters: ByCluster = clusters.map(|id| (id, in_cluster(&mut index, id))).collect();
+    let query = PlacementQuery::hold(endpoint, spec);
+    let is_summed = scope.on.is_empty() && index.sum_room(&query).is_some();
+    // If the clusters do not compete for anything, their counts add up, and a loss changes only those of the
+    // affected clusters.
+    let sum = clusters.iter().fold(0, |sum: u64, (_, count)| sum.saturating_add(*count));
+    let is_separable = !is_summed && !index.links_clusters(&query, sum);
+    let now =
+        if is_separable || clusters.len() == 1 { sum.min(max) } else { room(&mut index, spec) };
+    // `touched` is `None` if any cluster may have changed.
+    let recount = |index: &mut PlacementIndex, touched: Option<BTreeSet<ClusterId>>| {
+        let after = |(id, before): &(ClusterId, u64)| match touched
+            .as_ref()
+            .is_none_or(|it| it.contains(id))
+        {
+            true => in_cluster(index, *id),
+            false => *before,
+        };
+        let sum = clusters.iter().map(after).fold(0, u64::saturating_add);
+        (!index.links_clusters(&query, sum)).then(|| sum.min(max))
+    };
     let (hosts, exact) = match scope.lose.is_empty() {
         true => {
             hosts_to_lose(fleet, &spec.demand, &scope.on, if is_summed { 0 } else { now }, effort)
@@ -109,21 +126,38 @@ pub(super) fn answer(
         let lost = hosts.iter().flat_map(|host| fleet.placed_on(*host).map(|vm| (vm.id, *host)));
         let homeless = lost.filter(|(id, host)| moves::arrival(&after.fleet, *id, *host).is_none());
         let homeless = homeless.count() as u64;
+        let touched = is_separable.then(|| touched_clusters(fleet, &after.fleet, &hosts));
         index = after.into_index();
+        let has_tickets = index.has_tickets();
+        let fit = touched.and_then(|it| recount(&mut index, it.filter(|_| !has_tickets)));
         losses.push(AfterLoss {
             host: hosts[0],
-            fit: room(&mut index, spec),
+            fit: fit.unwrap_or_else(|| room(&mut index, spec)),
             homeless,
             tried,
             exact,
         });
         // An unfinished preemption still holds capacity in the index.
-        if index.has_tickets() {
+        if has_tickets {
             index = PlacementIndex::new(Arc::clone(fleet));
         }
     }
     let after_loss = losses.into_iter().min_by_key(|it| (it.fit, Reverse(it.homeless), it.host));
     Capacity { revision_index: fleet.index(), now, clusters, after_loss }
+}
+
+/// Returns the clusters that the loss of `hosts` has changed, or `None` if it may have changed a datastore's space.
+fn touched_clusters(
+    before: &Fleet,
+    after: &Fleet,
+    hosts: &[HostId],
+) -> Option<BTreeSet<ClusterId>> {
+    let keeps_disks = after.reservations_changed(before).next().is_none()
+        && after.containers_changed(before).all(|(id, new)| {
+            before.container(id).zip(new).is_some_and(|(old, new)| old.datastore == new.datastore)
+        });
+    let hosts = after.hosts_changed_since(before.index()).chain(hosts.iter().copied());
+    keeps_disks.then(|| hosts.filter_map(|id| Some(before.host(id)?.cluster)).collect())
 }
 
 /// Returns the hosts whose loss is simulated, and whether they are all connected hosts. Counting the

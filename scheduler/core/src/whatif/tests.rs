@@ -76,6 +76,54 @@ fn capacity_is_reported_in_total_per_cluster_and_after_worst_host_loss() {
 }
 
 #[test]
+fn capacity_after_a_loss_is_counted_again_only_in_the_affected_cluster() {
+    let mut cell = cell_with_failover(4);
+    (5..=8).for_each(|n| cell.host(n, facts(n, "side", &[100])));
+    run_of(&mut cell, 1, 1, cpus(2));
+    for cluster in [CLUSTER, OTHER_CLUSTER] {
+        let admission = Admission::HostFailures { count: 1 };
+        let policy = ClusterPolicy { admission, ..ClusterPolicy::default() };
+        cell.apply(CommandBody::SetPolicy { cluster, policy }).unwrap();
+    }
+    let count = |cell: &Cell| {
+        let small = Demand { disk: Bytes::mib(1), ..cpus(1) };
+        let (found, visits) = crate::fleet::count_visits(|| capacity(cell, small, 1000));
+        ((found.now, found.clusters, found.after_loss), visits)
+    };
+    let (separate, fewer) = count(&cell);
+    // A quota links the clusters, although it is never reached.
+    let quota = berth_model::Quota { containers: Some(5000), ..Default::default() };
+    let defaults = cell.fleet.endpoint(ENDPOINT).unwrap().defaults.clone();
+    cell.apply_as_system(CommandBody::ConfigureEndpoint { id: ENDPOINT, defaults, quota }).unwrap();
+    let (together, more) = count(&cell);
+    assert_eq!(separate, together);
+    assert!(5 * fewer < 4 * more, "{fewer} and {more} visits");
+}
+
+#[test]
+fn capacity_after_a_loss_that_moves_a_reservation_equals_that_of_linked_clusters() {
+    let mut cell = cell_with_failover(4);
+    (5..=8).for_each(|n| cell.host(n, facts(n, "side", &[100])));
+    (1..=8).for_each(|n| assert!(cell.reserve(n, placement_spec(""), on(n)).is_ok()));
+    for cluster in [CLUSTER, OTHER_CLUSTER] {
+        let admission = Admission::HostFailures { count: 1 };
+        let policy = ClusterPolicy { admission, ..ClusterPolicy::default() };
+        cell.apply(CommandBody::SetPolicy { cluster, policy }).unwrap();
+    }
+    let count = |cell: &Cell| capacity(cell, Demand { disk: Bytes::ZERO, ..cpus(1) }, 1000);
+    let separate = count(&cell);
+    let quota = berth_model::Quota { containers: Some(5000), ..Default::default() };
+    let defaults = cell.fleet.endpoint(ENDPOINT).unwrap().defaults.clone();
+    cell.apply_as_system(CommandBody::ConfigureEndpoint { id: ENDPOINT, defaults, quota }).unwrap();
+    let together = count(&cell);
+    assert!(
+        separate.after_loss.is_some_and(|it| (1..separate.now).contains(&it.fit)),
+        "{separate:?}"
+    );
+    assert_eq!((separate.now, separate.after_loss), (together.now, together.after_loss));
+}
+
+#[test]
 fn empty_cell_has_no_capacity_and_no_host_loss_estimate() {
     let found = capacity(&Cell::new(), demand(), 10);
     assert_eq!((found.now, found.after_loss), (0, None));

@@ -45,7 +45,10 @@ impl Failover {
                     return outcome;
                 }
             }
-            self.check_own_loss(handle, vm, slot)?;
+            // In an overfull cluster, this one plan refuses most hosts.
+            if self.cluster.host(slot).counted {
+                self.check_one_loss(self.loss_of(slot), handle, vm, slot)?;
+            }
         }
         let (before, replaced) = (self.stranded(), self.remove(handle));
         self.place(handle, vm.clone(), slot);
@@ -55,6 +58,25 @@ impl Failover {
             self.place(handle, vm, slot);
         }
         outcome
+    }
+
+    /// Whether [`Failover::would_not_worsen`] passes. In a full cluster, one loss refuses most hosts, so the
+    /// loss that refused the previous host is checked first.
+    pub fn admits(&mut self, handle: Handle, vm: &Vm, slot: Slot) -> bool {
+        if let Some(lost) = self.last_short
+            && self.cluster().placed(handle).is_none()
+        {
+            self.replan_dirty(false);
+            if self.check_one_loss(lost, handle, vm, slot).is_err() {
+                return false;
+            }
+        }
+        let outcome = self.would_not_worsen(handle, vm, slot);
+        self.last_short = match &outcome {
+            Err(Shortfall::Loss { lost, .. }) => Some(self.loss_of(lost[0])),
+            Ok(()) | Err(_) => None,
+        };
+        outcome.is_ok()
     }
 
     /// Checks that the changes since `before` strand no further VM, unless a rule alone does.
@@ -89,10 +111,20 @@ impl Failover {
         steps.filter(|step| step.target == NOWHERE).map(|step| step.vm)
     }
 
-    /// Checks only the loss of the VM's own host. In an overfull cluster, this one plan refuses most hosts.
-    fn check_own_loss(&mut self, handle: Handle, vm: &Vm, slot: Slot) -> Result<(), Shortfall> {
-        let lost = LostHosts::one(self.plan_of[self.cluster.ring.position(slot) as usize]);
-        if !self.cluster.host(slot).counted {
+    /// Returns the loss of the host, or of its fault domain.
+    fn loss_of(&self, slot: Slot) -> LostHosts {
+        LostHosts::one(self.plan_of[self.cluster.ring.position(slot) as usize])
+    }
+
+    /// Checks that a new VM strands no further VM in one loss. The plans must be current.
+    fn check_one_loss(
+        &mut self,
+        lost: LostHosts,
+        handle: Handle,
+        vm: &Vm,
+        slot: Slot,
+    ) -> Result<(), Shortfall> {
+        if !self.positions_of(lost).iter().any(|it| self.cluster.counted(*it)) {
             return Ok(());
         }
         let before: Vec<Handle> = self.stranded_by(lost).collect();

@@ -136,6 +136,8 @@ pub struct Failover {
     squeezed: Vec<u32>,
     trial: Option<TrialPlacement>,
     plans_made: u64,
+    /// The loss for which [`Failover::admits`] refused its last VM.
+    last_short: Option<LostHosts>,
 }
 
 impl Failover {
@@ -181,11 +183,20 @@ impl Failover {
             squeezed: Vec::new(),
             trial: None,
             plans_made: 0,
+            last_short: None,
         };
-        for position in 0..hosts {
-            failover.mark(position);
-        }
+        (0..hosts).for_each(|position| failover.mark(position));
         failover
+    }
+
+    /// Discards all plans until the next query. Many changes in a row cost less without them.
+    pub fn forget_plans(&mut self) {
+        self.roll_back_trial();
+        let hosts = self.cluster.hosts();
+        self.plan_cache = PlanCache::new(hosts);
+        self.partners.iter_mut().for_each(BTreeMap::clear);
+        self.marked.clear();
+        (0..hosts).for_each(|position| self.mark(position));
     }
 
     /// Returns the hosts and VMs, after rolling back any VM that [`Failover::would_hold`] placed

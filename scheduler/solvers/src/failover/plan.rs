@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 
 use super::capacity::CpuMemory;
 use super::cluster::{Cluster, PlacedVm, RestartRank};
-use super::ring::{NOWHERE, RingEntry};
+use super::ring::{NOWHERE, RingEntry, RingRanges};
 use super::{Handle, Slot};
 
 /// One step of a restart plan: a VM of a lost host, and the host on which it restarts.
@@ -105,9 +105,16 @@ impl Cluster {
             scratch.adjust_group_counts(self, placed, placed.home, -1);
         }
         let mut steps = Vec::with_capacity(order.len());
+        let mut previous: Option<(&PlacedVm, u32)> = None;
         for RestartRank { vm, .. } in order {
             let placed = self.expect_placed(vm);
-            let found = self.find(placed, lost, scratch);
+            // Loads and counts only grow, so a host that has refused an identical VM refuses this one.
+            let ranges = match previous.filter(|(other, _)| other.vm == placed.vm) {
+                Some((_, target)) => self.ring.rest(placed.entry, target),
+                None => self.ring.search_order(placed.entry),
+            };
+            let found = self.find_in(ranges, placed, lost, scratch);
+            previous = Some((placed, found.unwrap_or(NOWHERE)));
             let after = found.map(|target| {
                 scratch.adjust_group_counts(self, placed, target, 1);
                 scratch.charge(placed.vm.demand, target)
@@ -126,8 +133,18 @@ impl Cluster {
     /// Returns the first host in the VM's search order that can take the VM in addition to the
     /// restarts planned so far.
     pub(super) fn find(&self, placed: &PlacedVm, lost: &[u32], scratch: &Scratch) -> Option<u32> {
+        self.find_in(self.ring.search_order(placed.entry), placed, lost, scratch)
+    }
+
+    fn find_in(
+        &self,
+        ranges: RingRanges,
+        placed: &PlacedVm,
+        lost: &[u32],
+        scratch: &Scratch,
+    ) -> Option<u32> {
         let allowed = self.allowed(placed.vm.class);
-        for (mut from, to) in self.ring.search_order(placed.entry) {
+        for (mut from, to) in ranges {
             while let Some(position) = self.capacity_tree.first(from, to, placed.vm.demand) {
                 // Find a host that both has free capacity and is allowed for the VM. If the next
                 // host with capacity is not allowed, resume the capacity search at the next allowed
@@ -137,7 +154,7 @@ impl Cluster {
                     from = next;
                     continue;
                 }
-                if !lost.contains(&position) && self.accepts(position, placed, scratch) {
+                if self.accepts(position, placed, scratch) && !lost.contains(&position) {
                     return Some(position);
                 }
                 from = position + 1;

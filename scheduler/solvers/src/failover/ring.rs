@@ -97,6 +97,19 @@ impl Ring {
         }
         ranges
     }
+
+    /// Returns the positions that [`Self::skipped`] leaves out, beginning with `target`.
+    pub(super) fn rest(&self, entry: RingEntry, target: u32) -> RingRanges {
+        let mut ranges = self.search_order(entry);
+        for range in &mut ranges {
+            if (range.0..range.1).contains(&target) {
+                range.0 = target;
+                break;
+            }
+            *range = (0, 0);
+        }
+        ranges
+    }
 }
 
 pub(super) fn ranges_contain(ranges: &RingRanges, position: u32) -> bool {

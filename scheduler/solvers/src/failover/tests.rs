@@ -131,7 +131,10 @@ fn check_comparison(failover: &mut Failover, after: &Cluster, handle: Handle, vm
     }
     let is_harmed =
         |vm: &Handle| !earlier.contains(vm) && after.expect_placed(*vm).vm.groups.is_empty();
-    match failover.would_not_worsen(handle, vm, slot) {
+    let is_admitted = failover.admits(handle, vm, slot);
+    let outcome = failover.would_not_worsen(handle, vm, slot);
+    assert_eq!(is_admitted, outcome.is_ok());
+    match outcome {
         Ok(()) => assert!(!further.iter().any(is_harmed), "{further:?}"),
         Err(shortfall) => assert!(!further.is_empty(), "{shortfall}"),
     }

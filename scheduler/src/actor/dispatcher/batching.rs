@@ -37,11 +37,12 @@ impl Batching {
     }
 }
 
-/// The updates that a session owes its node. The dispatcher and the session share this.
+/// The updates that a session owes its node, and whether the node was heard. The dispatcher and the session share this.
 #[derive(Debug, Default)]
 pub struct DueUpdates {
     is_refresh_queued: AtomicBool,
     is_directory_deferred: AtomicBool,
+    was_active: AtomicBool,
 }
 
 impl DueUpdates {
@@ -64,6 +65,15 @@ impl DueUpdates {
     /// Makes the session send its network changes with the next heartbeat.
     pub fn defer_directory(&self) {
         self.is_directory_deferred.store(true, Ordering::Release);
+    }
+
+    /// Records a message from the node. Unlike a mailbox, this has no queue and is never full.
+    pub fn record_activity(&self) {
+        self.was_active.store(true, Ordering::Relaxed);
+    }
+
+    pub fn take_activity(&self) -> bool {
+        self.was_active.swap(false, Ordering::Relaxed)
     }
 
     pub fn take_deferred_directory(&self) -> bool {

@@ -51,7 +51,7 @@ const COALESCE_DELAY: Duration = Duration::from_millis(100);
 /// backend's withdrawal therefore takes about a second at most, well within the default drain time.
 const DIRECTORY_RATE: usize = 128;
 const DIRECTORY_BURST: usize = 2048;
-/// Mailbox capacity: one heartbeat per second from each of 10,000 hosts, plus their other messages.
+/// Mailbox capacity: one lease reading per second from each of 10,000 hosts, plus their other messages.
 const MAILBOX: usize = 16_384;
 
 pub(super) struct Dispatcher {
@@ -117,12 +117,6 @@ pub(super) struct Admit {
 pub(super) enum SessionAdmission {
     Admitted { number: u64, leader_since: Instant },
     Redirected { leader: Option<ReplicaId> },
-}
-
-/// Notifies the dispatcher that a session received a message from its node.
-pub(super) struct NodeActivity {
-    pub host: HostId,
-    pub number: u64,
 }
 
 /// Notifies the dispatcher that a node session has ended.
@@ -321,7 +315,11 @@ impl Dispatcher {
 
     fn tick(&mut self, context: &mut Context<Self>) {
         if self.leadership.is_ours() {
-            if self.session_threads.have_caught_up() {
+            let have_caught_up = self.session_threads.have_caught_up();
+            for (host, _) in self.sessions.iter().filter(|(_, it)| it.due.take_activity()) {
+                self.liveness.record_heartbeat(*host);
+            }
+            if have_caught_up {
                 for host in self.liveness.tick() {
                     self.propose_host_silent(host, context);
                 }
@@ -462,17 +460,6 @@ impl Handler<Admit> for Dispatcher {
     }
 }
 
-impl Handler<Posted<NodeActivity>> for Dispatcher {
-    type Result = ();
-
-    fn handle(&mut self, posted: Posted<NodeActivity>, _: &mut Self::Context) {
-        let NodeActivity { host, number } = posted.message;
-        if self.sessions.get(&host).is_some_and(|session| session.number == number) {
-            self.liveness.record_heartbeat(host);
-        }
-    }
-}
-
 impl Handler<Posted<SessionEnded>> for Dispatcher {
     type Result = ();
 
@@ -481,7 +468,9 @@ impl Handler<Posted<SessionEnded>> for Dispatcher {
     fn handle(&mut self, posted: Posted<SessionEnded>, _: &mut Self::Context) {
         let SessionEnded { host, number, is_refused } = posted.message;
         if self.sessions.get(&host).is_some_and(|session| session.number == number) {
-            self.sessions.remove(&host);
+            if self.sessions.remove(&host).is_some_and(|it| it.due.take_activity()) {
+                self.liveness.record_heartbeat(host);
+            }
             self.refused.extend(is_refused.then_some(host));
             self.count_sessions();
         }

@@ -3,7 +3,7 @@
 
 use super::{NodeSession, NodeSessionState};
 use crate::actor::clock;
-use crate::actor::dispatcher::{LeasesObserved, NodeActivity};
+use crate::actor::dispatcher::LeasesObserved;
 use crate::actor::reports::take_reports;
 use actix::{ActorFutureExt as _, AsyncContext as _, Context, WrapFuture as _};
 use berth_model::command::{CommandBody, Principal};
@@ -24,19 +24,21 @@ const SCAN_POLL: Duration = Duration::from_millis(200);
 
 impl NodeSession {
     pub(super) fn received(&mut self, message: FromNode, context: &mut Context<Self>) {
-        let activity = NodeActivity { host: self.host, number: self.number };
-        self.mailbox.post(&self.shared.dispatcher, activity);
+        self.due.record_activity();
         match message {
             FromNode::Heartbeat { sequence } if self.state == NodeSessionState::Registered => {
-                self.send(FromScheduler::Heard { sequence }, context);
+                if self.heard.send(sequence).is_err() {
+                    return self.end("broken", context);
+                }
                 if sequence % HEARTBEATS_PER_TIME == 1
                     && self.facts.labels.contains_key(CHECKS_LABEL)
                 {
                     self.send(FromScheduler::Time(clock::wall()), context);
                 }
                 self.send_deferred_directory(context);
+                self.send_drained(context);
             }
-            FromNode::Heartbeat { .. } | FromNode::Obeyed { .. } => {}
+            FromNode::Heartbeat { .. } | FromNode::Obeyed { .. } | FromNode::Resume(_) => {}
             FromNode::Register { facts, .. } | FromNode::Facts(facts) => {
                 if self.facts != *facts {
                     self.facts_changed = true;
@@ -72,7 +74,7 @@ impl NodeSession {
             }
             FromNode::WholeWanted { reason } => {
                 tracing::warn!(host = %self.host, %reason, "node requested its full assignment");
-                self.sent = None;
+                (self.sent, self.held) = (None, None);
                 self.refresh(context);
             }
         }

@@ -15,12 +15,13 @@
 //! update requests the full assignment. The networks of an assignment are sent before the
 //! assignment.
 //!
-//! Does not: outlive its link. The node reconnects, resends its unacknowledged reports and receives
-//! the full assignment.
+//! Does not: outlive its link. The node reconnects, resends its unacknowledged reports, and receives
+//! the assignment and the tables whose digests differ from its own.
 
 mod inbound;
 mod outbound;
 mod secrets;
+mod writer;
 
 use super::dispatcher::{Admit, Dispatcher, DueUpdates, SessionAdmission, SessionEnded};
 use super::machine::PublishedState;
@@ -34,25 +35,28 @@ use actix::{
     WrapFuture,
 };
 use berth_metrics::scheduler::SchedulerMetrics;
+use berth_model::assignment::HashedAssignment;
 use berth_model::availability::witness::{LeaseWatch, WatchedLease};
 use berth_model::command::{CommandBody, Principal};
 use berth_model::report::Report;
-use berth_model::session::{FromNode, FromScheduler, Schedulers};
-use berth_model::{Assignment, HostFacts, HostId, HostState};
+use berth_model::session::{FromNode, FromScheduler, HeldState, Schedulers};
+use berth_model::set_digest::SetDigest;
+use berth_model::{Generation, HostFacts, HostId, HostState};
 use berth_raft::ReplicaId;
-use berth_scheduler_core::directory::{SentDirectory, SentRanges, SentServices};
-use berth_wire::link::{Link, LinkError, LinkReceiver, LinkSender};
+use berth_scheduler_core::directory::{
+    SentDirectory, SentRanges, SentServices, SentTables, SharedTables,
+};
+use berth_wire::link::{Link, LinkError, LinkReceiver};
 use futures_util::stream;
 use std::collections::VecDeque;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
+use writer::{Outgoing, Writer};
 
 const MAILBOX: usize = 64;
 /// Capacity of the queue of messages to the node.
 const OUTBOX: usize = 64;
-/// Timeout for writing the queued messages to the node's socket.
-const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The dependencies of a session.
 #[derive(Clone)]
@@ -65,6 +69,7 @@ pub(super) struct NodeSessionContext {
     pub silent_after: Duration,
     pub key_file: KeyFile,
     pub rejections: super::self_check::Rejections,
+    pub tables: Arc<Mutex<SharedTables>>,
 }
 
 pub(super) struct NodeSession {
@@ -72,7 +77,9 @@ pub(super) struct NodeSession {
     facts: HostFacts,
     shared: NodeSessionContext,
     mailbox: Mailbox,
-    outbox: mpsc::Sender<FromScheduler>,
+    outbox: mpsc::Sender<Outgoing>,
+    /// The sequence number of the heartbeat to answer.
+    heard: watch::Sender<u64>,
     state: NodeSessionState,
     /// Session number assigned by the dispatcher, or 0 before admission.
     number: u64,
@@ -80,10 +87,16 @@ pub(super) struct NodeSession {
     leader_since: Instant,
     opened_at: Instant,
     /// The assignment that was last sent to the node.
-    sent: Option<Assignment>,
-    /// The network directory that was last sent to the node.
+    sent: Option<HashedAssignment>,
+    specs: berth_scheduler_core::assignment::SpecCache,
+    /// The node's assignment from an earlier session, until this session has sent one.
+    held: Option<(Generation, SetDigest)>,
+    /// `None` for a node of an earlier release, which receives `directory`, `ranges` and `services`.
+    tables: Option<SentTables>,
     directory: Option<SentDirectory>,
     ranges: SentRanges,
+    sent_drained: bool,
+    is_refresh_scheduled: bool,
     services: SentServices,
     secrets: secrets::SentSecrets,
     due: Arc<DueUpdates>,
@@ -137,10 +150,17 @@ pub(super) enum EndSession {
 
 impl NodeSession {
     /// Starts the session on the current arbiter.
-    pub fn open(host: HostId, link: Link, facts: HostFacts, shared: NodeSessionContext) {
+    pub fn open(
+        host: HostId,
+        link: Link,
+        facts: HostFacts,
+        (generation, held): (Option<Generation>, Option<HeldState>),
+        shared: NodeSessionContext,
+    ) {
         let (sender, receiver) = link.split();
         let (outbox, messages) = mpsc::channel(OUTBOX);
-        fair_tasks::spawn(write(sender, messages));
+        let (heard, answers) = watch::channel(0);
+        fair_tasks::spawn(Writer::new(messages, answers).run(sender));
         let mailbox = Mailbox::new(&shared.metrics, "dispatcher");
         let mut context = Context::new();
         context.set_mailbox_capacity(MAILBOX);
@@ -151,13 +171,19 @@ impl NodeSession {
             shared,
             mailbox,
             outbox,
+            heard,
             state: NodeSessionState::Registering,
             number: 0,
             leader_since: clock::now(),
             opened_at: clock::now(),
             sent: None,
+            specs: Default::default(),
+            held: generation.zip(held.as_ref().and_then(|held| held.assignment)),
+            tables: held.map(|held| SentTables::resumed(held.tables)),
             directory: None,
             ranges: SentRanges::default(),
+            sent_drained: false,
+            is_refresh_scheduled: false,
             services: SentServices::default(),
             secrets: secrets::SentSecrets::default(),
             due: Arc::default(),
@@ -253,7 +279,7 @@ impl NodeSession {
     }
 
     fn send(&mut self, message: FromScheduler, context: &mut Context<Self>) {
-        if self.outbox.try_send(message).is_err() {
+        if self.outbox.try_send(Outgoing::Message(message)).is_err() {
             tracing::warn!(
                 host = %self.host,
                 "node is not reading its messages: the send queue is full"
@@ -353,26 +379,4 @@ fn incoming(receiver: LinkReceiver) -> impl stream::Stream<Item = Result<FromNod
             Err(error) => Some((Err(error), None)),
         }
     })
-}
-
-/// Writes queued messages to the node's link, and closes the link once the session drops the queue.
-/// Returns early if the node stops reading.
-async fn write(mut sender: LinkSender, mut messages: mpsc::Receiver<FromScheduler>) {
-    loop {
-        let mut batch = Vec::new();
-        if messages.recv_many(&mut batch, OUTBOX).await == 0 {
-            break;
-        }
-        match tokio::time::timeout(SEND_TIMEOUT, sender.send_all(&batch)).await {
-            Ok(Ok(())) => {}
-            Ok(Err(error)) => {
-                tracing::debug!(%error, "cannot send a message to a node");
-                return;
-            }
-            Err(_) => return,
-        }
-    }
-    if let Ok(Err(error)) = tokio::time::timeout(SEND_TIMEOUT, sender.close()).await {
-        tracing::debug!(%error, "link to a node did not close cleanly");
-    }
 }

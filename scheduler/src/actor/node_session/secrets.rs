@@ -22,6 +22,12 @@ pub(super) struct SentSecrets {
 }
 
 impl SentSecrets {
+    /// The state of a session whose node has `assignment` from an earlier session, and therefore its data.
+    pub fn resumed(assignment: &Assignment) -> SentSecrets {
+        let delivered: BTreeSet<SecretId> = mounted(assignment).into_keys().collect();
+        SentSecrets { needed: Some(delivered.clone()), delivered }
+    }
+
     /// Returns the next update for `assignment` and whether it is the last, and records it as sent.
     pub fn next_batch(
         &mut self,

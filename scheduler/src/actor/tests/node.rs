@@ -245,6 +245,9 @@ impl Session {
                         | FromScheduler::HostRanges(_)
                         | FromScheduler::Secrets(_)
                         | FromScheduler::Time(_)
+                        | FromScheduler::Drained(_)
+                        | FromScheduler::Rows(_)
+                        | FromScheduler::Tables(_)
                         | FromScheduler::Services(_)
                         | FromScheduler::Watch(_),
                     ) => None,

@@ -270,3 +270,48 @@ async fn host_in_maintenance_gets_no_new_placements() {
     submit(scheduler, maintenance(false)).await;
     wait_for_state(scheduler, vm_id(2), "created").await;
 }
+
+#[actix_rt::test]
+async fn new_leader_sends_a_current_node_no_tables_secrets_or_orders() {
+    use berth_model::session::HeldState;
+    use berth_model::tables::ReceivedTables;
+    let mut cell = TestCell::started(3).await;
+    let tls = cell.tls(Role::Node, &host_id(1).to_string());
+    let (mut tables, mut held) = (ReceivedTables::default(), None);
+    // Returns the number of commits and updates of secrets, and the first assignment.
+    let mut session = async |cell: &TestCell| {
+        let address = cell.schedulers[&cell.leader().await].nodes_address();
+        let mut link = dial(&tls, address).await.unwrap();
+        let state =
+            HeldState { assignment: held.map(|(_, digest)| digest), tables: tables.resume() };
+        link.send(&FromNode::Resume(Box::new(state))).await.unwrap();
+        let mut facts = Box::new(switched(1, facts(1, "main", &[100])));
+        facts.labels.insert(berth_model::secret::SECRET_FILES_LABEL.to_owned(), "1".to_owned());
+        let generation = held.map(|(generation, _)| generation);
+        link.send(&FromNode::Register { facts, held: generation }).await.unwrap();
+        let mut commits = 0;
+        loop {
+            let message = next(&mut link).await?;
+            if let FromScheduler::Tables(commit) = message {
+                tables.commit(commit);
+                commits += 1;
+            } else if let FromScheduler::Secrets(_) = message {
+                commits += 1;
+            } else if let FromScheduler::Assignment(update) = message {
+                held = Some((update.generation, berth_model::set_digest::SetDigest(update.digest)));
+                return Some((commits, *update));
+            }
+        }
+    };
+    // A replica that has just won redirects nodes until it has applied its log.
+    let mut first_assignment = async |cell: &TestCell| loop {
+        if let Some(received) = session(cell).await {
+            return received;
+        }
+    };
+    let (commits, first) = first_assignment(&cell).await;
+    assert_eq!((commits, first.base), (2, None));
+    cell.crash(cell.leader().await).await;
+    let (commits, second) = first_assignment(&cell).await;
+    assert_eq!((commits, second.base), (0, Some(first.generation)));
+}

@@ -5,6 +5,7 @@
 //!
 //! Does not: run VMs or forward frames. Starts, health checks and migrations succeed immediately.
 
+mod directory;
 mod runs;
 pub mod streams;
 mod world;
@@ -13,7 +14,9 @@ pub use world::NodeTotals;
 
 use berth_model::assignment::{UpdateError, Want};
 use berth_model::availability::witness::LeaseWatch;
-use berth_model::session::{FromNode, FromScheduler, MESSAGE_MAX, PROTOCOL_MAX, PROTOCOL_MIN};
+use berth_model::session::{
+    FromNode, FromScheduler, HeldState, MESSAGE_MAX, PROTOCOL_MAX, PROTOCOL_MIN, RESUME_FEATURE,
+};
 use berth_model::{Bytes, HostFacts, HostId, MilliCpus, Resources};
 use berth_wire::codec;
 use berth_wire::hello::Hello;
@@ -119,14 +122,20 @@ impl Node {
         let (_, address) = self.schedulers[self.next % self.schedulers.len()];
         let (mut link, _) = self.tls.connect(address, Role::Scheduler).await?;
         link.set_limit(MESSAGE_MAX);
-        link.hello(&Hello {
-            protocol_min: PROTOCOL_MIN,
-            protocol_max: PROTOCOL_MAX,
-            build: env!("CARGO_PKG_VERSION").to_owned(),
-            features: Vec::new(),
-        })
-        .await?;
-        let held = Some(self.host.borrow().assignment.generation);
+        let (_, theirs) = link
+            .exchange_hello(&Hello {
+                protocol_min: PROTOCOL_MIN,
+                protocol_max: PROTOCOL_MAX,
+                build: env!("CARGO_PKG_VERSION").to_owned(),
+                features: Vec::new(),
+            })
+            .await?;
+        if theirs.features.iter().any(|feature| feature == RESUME_FEATURE) {
+            let assignment = Some(self.host.borrow().assignment.digest());
+            let tables = self.host.borrow_mut().directory.tables.resume();
+            link.send(&FromNode::Resume(Box::new(HeldState { assignment, tables }))).await?;
+        }
+        let held = Some(self.host.borrow().assignment.get().generation);
         link.send(&FromNode::Register { facts: Box::new(self.facts.clone()), held }).await?;
         let mut answer = link.receive::<FromScheduler>().await?;
         while let Some(FromScheduler::Schedulers(_)) = answer {
@@ -147,6 +156,9 @@ impl Node {
                 | FromScheduler::HostRanges(_)
                 | FromScheduler::Secrets(_)
                 | FromScheduler::Time(_)
+                | FromScheduler::Drained(_)
+                | FromScheduler::Rows(_)
+                | FromScheduler::Tables(_)
                 | FromScheduler::Services(_)
                 | FromScheduler::Watch(_),
             ) => Err(SimulatedSessionEnd::Lost("addressed before the welcome".to_owned())),
@@ -178,6 +190,9 @@ impl Node {
                 Some(None) => return Ok(SimulatedSessionEnd::Lost("closed".to_owned())),
                 Some(Some(bytes)) => {
                     self.tally.received.set(self.tally.received.get() + bytes.len() as u64);
+                    if self.host.borrow().directory.skips(&bytes) {
+                        continue;
+                    }
                     let message = codec::decode(&bytes, MESSAGE_MAX);
                     let message =
                         message.map_err(|it| SimulatedSessionEnd::Lost(it.to_string()))?;
@@ -198,8 +213,8 @@ impl Node {
             outbox.push(FromNode::Sightings(self.tally.observe(watch)));
         }
         let host = self.host.borrow();
-        if sequence.is_multiple_of(USAGE_PERIOD) && !host.assignment.vms.is_empty() {
-            let usage = host.assignment.vms.iter().filter_map(|(id, order)| {
+        if sequence.is_multiple_of(USAGE_PERIOD) && !host.assignment.get().vms.is_empty() {
+            let usage = host.assignment.get().vms.iter().filter_map(|(id, order)| {
                 let Want::Run(run) = &order.want else { return None };
                 // Each VM uses a constant share of its demand, from 20 to 80 percent.
                 let share = |all: u64| all / 100 * (20 + u64::from(id.as_bytes()[0]) % 61);
@@ -227,18 +242,21 @@ impl Node {
             | FromScheduler::HostRanges(_)
             | FromScheduler::Secrets(_)
             | FromScheduler::Time(_)
+            | FromScheduler::Drained(_)
             | FromScheduler::Services(_) => {}
-            FromScheduler::Directory(update) => host.update_directory(*update),
+            FromScheduler::Directory(update) => host.directory.update(*update),
+            FromScheduler::Rows(rows) => host.directory.tables.push(*rows),
+            FromScheduler::Tables(commit) => host.directory.commit(commit),
             FromScheduler::Watch(watch) => self.watch = Some(*watch),
             FromScheduler::ReportKept { last } => host.runs.acknowledge(last),
             FromScheduler::Assignment(update) => {
-                match host.assignment.updated(&update, |id, order| codec::encode(&(id, order))) {
-                    Ok(next) => {
+                match host.assignment.apply(&update, |id, order| codec::encode(&(id, order))) {
+                    Ok(()) => {
+                        let next = host.assignment.get();
                         let others = self.tally.running.get() - host.runs.running.len() as u64;
                         outbox.push(FromNode::Obeyed { generation: next.generation });
-                        outbox.extend(host.runs.apply_assignment(&next).map(FromNode::Report));
+                        outbox.extend(host.runs.apply_assignment(next).map(FromNode::Report));
                         self.tally.running.set(others + host.runs.running.len() as u64);
-                        host.assignment = next;
                     }
                     Err(UpdateError::Older { .. }) => {}
                     Err(error @ (UpdateError::OtherBase { .. } | UpdateError::Digest(_))) => {

@@ -1,13 +1,13 @@
 //! The state that all simulated nodes share, and that benchmarks observe.
 
+use super::directory::SimulatedDirectory;
 use super::runs::Runs;
 use crate::clock;
-use berth_model::assignment::Want;
+use berth_model::assignment::{HashedAssignment, Want};
 use berth_model::availability::witness::{
     HostConnectivity, LeaseObservation, LeaseStatus, LeaseWatch,
 };
-use berth_model::network::DirectoryUpdate;
-use berth_model::{Assignment, HostId, NetworkId};
+use berth_model::{HostId, NetworkId};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -34,10 +34,9 @@ pub struct NodeTotals {
 
 #[derive(Default)]
 pub(super) struct SimulatedHost {
-    pub assignment: Assignment,
+    pub assignment: HashedAssignment,
     pub runs: Runs,
-    /// The members in the switch's directory. Its other parts are only decoded, to save memory.
-    members: BTreeSet<(NetworkId, Ipv4Addr)>,
+    pub directory: SimulatedDirectory,
     pub powered_off_at: Option<Instant>,
 }
 
@@ -51,7 +50,10 @@ impl Default for NodeTotals {
 
 impl NodeTotals {
     pub(super) fn host(&self, id: HostId) -> Rc<RefCell<SimulatedHost>> {
-        Rc::clone(self.hosts.borrow_mut().entry(id).or_default())
+        let mut hosts = self.hosts.borrow_mut();
+        let directory = SimulatedDirectory::new(hosts.len());
+        let new = || Rc::new(RefCell::new(SimulatedHost { directory, ..Default::default() }));
+        Rc::clone(hosts.entry(id).or_insert_with(new))
     }
 
     pub fn running_on(&self, id: HostId) -> u64 {
@@ -81,7 +83,7 @@ impl NodeTotals {
         observations.collect()
     }
 
-    /// Whether each switch lists exactly the running members of its own VMs' networks.
+    /// Whether each switch that keeps its members lists exactly the running members of its own VMs' networks.
     pub fn are_directories_current(&self) -> bool {
         let hosts = self.hosts.borrow();
         let mut members: BTreeMap<NetworkId, BTreeSet<Ipv4Addr>> = BTreeMap::new();
@@ -92,26 +94,14 @@ impl NodeTotals {
             let own: BTreeSet<NetworkId> = host.nics().into_iter().map(|(id, _)| id).collect();
             let expected =
                 own.into_iter().flat_map(|id| members[&id].iter().map(move |it| (id, *it)));
-            expected.eq(host.members.iter().copied())
+            host.directory.members().is_none_or(|listed| expected.eq(listed.iter().copied()))
         })
     }
 }
 
 impl SimulatedHost {
-    pub fn update_directory(&mut self, update: DirectoryUpdate) {
-        if update.whole {
-            self.members.clear();
-        }
-        for (key, member) in update.neighbours {
-            match member {
-                Some(_) => self.members.insert(key),
-                None => self.members.remove(&key),
-            };
-        }
-    }
-
     fn nics(&self) -> Vec<(NetworkId, Ipv4Addr)> {
-        let runs = self.assignment.vms.values().filter_map(|order| match &order.want {
+        let runs = self.assignment.get().vms.values().filter_map(|order| match &order.want {
             Want::Run(run) | Want::Pause(run) | Want::Stop { run, .. } => Some(run),
             Want::Send { run, .. } | Want::Receive { run, .. } => Some(run),
             Want::Discard => None,

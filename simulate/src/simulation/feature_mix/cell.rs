@@ -13,13 +13,14 @@ use berth_model::change::Answer;
 use berth_model::command::{Planned, Principal};
 use berth_model::mobility::Cause;
 use berth_model::{
-    Change, Command, CommandBody, ContainerId, EndpointId, HostId, RequestId, Timestamp,
+    Change, Command, CommandBody, ContainerId, EndpointId, HostId, RequestId, Reservation,
+    ReservationId, Timestamp,
 };
 use berth_scheduler_core::fleet::Fleet;
 use berth_scheduler_core::mobility::{Mover, Usage};
 use berth_scheduler_core::planner::{Plan, PlanOutcome, Planner};
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -48,6 +49,8 @@ pub struct Cell {
     pub should_run: BTreeSet<ContainerId>,
     /// The container VMs that have had a host, and have been neither stopped nor preempted since.
     pub admitted: BTreeSet<ContainerId>,
+    /// The log index of the last move of each reservation, even if it has ended since.
+    pub reservation_moves: BTreeMap<ReservationId, u64>,
     pub starts_unhealthy: bool,
     /// Stops the leader from starting migrations on its own, while an operator applies the leader's
     /// balancing recommendations manually.
@@ -79,6 +82,7 @@ impl Cell {
             services: Services::default(),
             should_run: BTreeSet::new(),
             admitted: BTreeSet::new(),
+            reservation_moves: BTreeMap::new(),
             starts_unhealthy: seed % 2 == 1,
             is_mover_paused: false,
             backups: Vec::new(),
@@ -107,6 +111,7 @@ impl Cell {
             services: self.services.clone(),
             should_run: self.should_run.clone(),
             admitted: self.admitted.clone(),
+            reservation_moves: self.reservation_moves.clone(),
             backups: Vec::new(),
             planner: Planner::default(),
             mover: Mover::default(),
@@ -162,6 +167,11 @@ impl Cell {
         let broken = capacity::check(&step).or_else(|| quotas::check(&step));
         broken.or_else(|| volumes::check(&step)).map_or(Ok(()), Err)?;
         properties::follow_admission(&mut self.admitted, &step);
+        let has_moved = |old: &&Reservation| {
+            after.reservation(old.id).is_some_and(|it| it.place.host != old.place.host)
+        };
+        self.reservation_moves
+            .extend(before.reservations().filter(has_moved).map(|it| (it.id, index)));
         properties::check_step(self, &step)?;
         host_groups::check_claims(self)?;
         Ok(answer)

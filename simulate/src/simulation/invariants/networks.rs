@@ -6,13 +6,17 @@ use super::Step;
 use berth_model::network::Directory;
 use berth_model::{ContainerVm, HostId, Nic, VmState};
 use berth_scheduler::Fleet;
-use berth_scheduler_core::directory::{SentDirectory, directory_for};
+use berth_scheduler_core::directory::{SentDirectory, TableSessions, directory_for};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// The number of commands per check of a host's tables, and per change of their leader.
+const TABLES_PERIOD: u64 = 7;
+const LEADER_PERIOD: u64 = 197;
+
 /// For each host: the scheduler's record of the network directory that it last sent, and the
-/// directory that the host has built from the incremental updates.
+/// directory that the host has built from the incremental updates. Then the same as tables.
 #[derive(Default)]
-pub struct Memory(BTreeMap<HostId, (Option<SentDirectory>, Directory)>);
+pub struct Memory(BTreeMap<HostId, (Option<SentDirectory>, Directory)>, TableSessions);
 
 pub fn check(step: &Step<'_>, memory: &mut Memory) -> Option<String> {
     find_duplicate(step.after).or_else(|| check_directory_updates(step, memory))
@@ -67,6 +71,14 @@ fn check_directory_updates(step: &Step<'_>, memory: &mut Memory) -> Option<Strin
     let hosts = step.after.hosts();
     let turn = step.index as usize % hosts.len().max(1);
     let host = hosts.map(|host| host.id).nth(turn)?;
+    if step.index.is_multiple_of(LEADER_PERIOD) {
+        memory.1.change_leader();
+    }
+    if step.index.is_multiple_of(TABLES_PERIOD)
+        && let Err(difference) = memory.1.check(step.after, host)
+    {
+        return Some(difference);
+    }
     let (sent, received) = memory.0.entry(host).or_default();
     if let Some(update) = directory_for(step.after, host, sent) {
         received.update(update);

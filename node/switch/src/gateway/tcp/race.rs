@@ -11,6 +11,7 @@
 use super::{Answer, Connection, GUEST_TIMEOUT};
 use crate::fabric::services::{Member, ServiceTarget};
 use crate::gateway::balancer::Balancer;
+use crate::gateway::flows::FlowHandle;
 use crate::gateway::packets::FlowProtocol;
 use berth_model::ContainerId;
 use futures_util::future::select_all;
@@ -23,17 +24,26 @@ pub const DELAY_MIN: Duration = Duration::from_millis(250);
 const DELAY_MAX: Duration = Duration::from_secs(2);
 const ATTEMPTS_MAX: usize = 10;
 
+/// The opening of a connection to a guest.
+pub(super) trait Handshake {
+    /// Sends the SYN, and waits for the guest's next reaction to it. Cancellation-safe.
+    async fn answer(&mut self) -> Answer;
+
+    /// Sends a reset.
+    fn abort(&mut self);
+}
+
 /// The attempts of one connection. Dropping it resets the attempts that have not won.
-struct Race<'a> {
+struct Race<'a, H: Handshake> {
     balancer: &'a Balancer,
     target: ServiceTarget,
-    attempts: Vec<Attempt>,
+    attempts: Vec<Attempt<H>>,
     refused: Vec<ContainerId>,
 }
 
-struct Attempt {
+struct Attempt<H> {
     member: Member,
-    connection: Connection,
+    connection: H,
     has_answered: bool,
 }
 
@@ -44,12 +54,26 @@ pub async fn connect_to_service(
     target: ServiceTarget,
     client: Option<SocketAddr>,
 ) -> Option<Connection> {
-    let mut race = Race { balancer, target, attempts: Vec::new(), refused: Vec::new() };
-    timeout(GUEST_TIMEOUT, race.run(client)).await.ok().flatten()
+    run(balancer, target, client, Connection::connect).await
 }
 
-impl Race<'_> {
-    async fn run(&mut self, client: Option<SocketAddr>) -> Option<Connection> {
+/// Like [`connect_to_service`], with handshakes that `open` begins.
+pub(super) async fn run<H: Handshake>(
+    balancer: &Balancer,
+    target: ServiceTarget,
+    client: Option<SocketAddr>,
+    open: impl Fn(FlowHandle) -> H,
+) -> Option<H> {
+    let mut race = Race { balancer, target, attempts: Vec::new(), refused: Vec::new() };
+    timeout(GUEST_TIMEOUT, race.run(client, open)).await.ok().flatten()
+}
+
+impl<H: Handshake> Race<'_, H> {
+    async fn run(
+        &mut self,
+        client: Option<SocketAddr>,
+        open: impl Fn(FlowHandle) -> H,
+    ) -> Option<H> {
         let (balancer, target) = (self.balancer, self.target);
         let mut delay = DELAY_MIN;
         for _ in 0..ATTEMPTS_MAX {
@@ -60,8 +84,7 @@ impl Race<'_> {
                 self.refused.push(member.task);
                 continue;
             };
-            let connection = Connection::connect(handle);
-            self.attempts.push(Attempt { member, connection, has_answered: false });
+            self.attempts.push(Attempt { member, connection: open(handle), has_answered: false });
             match timeout(delay, self.next_answer()).await {
                 Ok(Some(connection)) => return Some(connection),
                 Ok(None) => {}
@@ -81,7 +104,7 @@ impl Race<'_> {
 
     /// Waits for an answer to any attempt, and returns the connection if the backend accepted it.
     /// There must be an attempt. Cancellation-safe.
-    async fn next_answer(&mut self) -> Option<Connection> {
+    async fn next_answer(&mut self) -> Option<H> {
         let (answer, position) = {
             let answers = self.attempts.iter_mut().map(|it| Box::pin(it.connection.answer()));
             let (answer, position, _others) = select_all(answers).await;
@@ -104,7 +127,7 @@ impl Race<'_> {
     }
 }
 
-impl Drop for Race<'_> {
+impl<H: Handshake> Drop for Race<'_, H> {
     fn drop(&mut self) {
         for attempt in &mut self.attempts {
             attempt.connection.abort();

@@ -10,22 +10,22 @@ use tokio::net::UdpSocket;
 use tokio::sync::mpsc::UnboundedSender;
 
 /// A switch without NIC sockets.
-struct Host {
-    tunnel: Arc<Tunnel>,
-    datapath: Arc<Datapath>,
-    gateway: Arc<Gateway>,
+pub(super) struct Host {
+    pub tunnel: Arc<Tunnel>,
+    pub datapath: Arc<Datapath>,
+    pub gateway: Arc<Gateway>,
     _tunnel_task: Option<Task>,
     _directory: tempfile::TempDir,
 }
 
-/// A mock driver that stands in for the guest's NIC socket on either host.
+/// A mock driver for the NIC sockets of all hosts.
 struct MockDriver(UnboundedSender<(NetworkId, Ipv4Addr, Vec<u8>)>);
 
 impl Driver for MockDriver {
     fn follow(&self, _: &Arc<Fabric>) {}
 
-    fn serves(&self, socket_id: &str) -> bool {
-        socket_id == SOCKET_ID
+    fn serves(&self, _: &str) -> bool {
+        true
     }
 
     fn deliver(&self, _: &str, frame: Vec<u8>) -> Result<(), DropReason> {
@@ -43,20 +43,26 @@ impl Driver for MockDriver {
 }
 
 impl Host {
-    async fn start(packets: UnboundedSender<(NetworkId, Ipv4Addr, Vec<u8>)>) -> Host {
+    pub async fn start(packets: UnboundedSender<(NetworkId, Ipv4Addr, Vec<u8>)>) -> Host {
         let directory = tempfile::tempdir().unwrap();
         let tunnel = Tunnel::open(([127, 0, 0, 1], 0).into(), directory.path()).await.unwrap();
         let empty = Fabric::new(Arc::default(), None);
         let datapath = Arc::new(Datapath::new(empty, Some(Arc::clone(&tunnel))));
         datapath.set_drivers(vec![Arc::new(MockDriver(packets))]);
         let publishing = PublishOptions::default();
-        let gateway = Gateway::with(Arc::clone(&datapath), DnsServer::new(), publishing, true);
+        let gateway = Gateway::with(
+            Arc::clone(&datapath),
+            DnsServer::new(),
+            publishing,
+            Limits::default(),
+            true,
+        );
         datapath.set_gateway(&gateway);
         let tunnel_task = datapath.spawn_tunnel_receiver();
         Host { tunnel, datapath, gateway, _tunnel_task: tunnel_task, _directory: directory }
     }
 
-    fn follow(&self, state: NetworkState) {
+    pub fn follow(&self, state: NetworkState) {
         let fabric = Fabric::new(Arc::new(state), Some(self.tunnel.own()));
         self.tunnel.set_peers(fabric.hosts());
         self.datapath.follow(fabric);
@@ -177,11 +183,12 @@ async fn published_port_connection_survives_migration() {
     let mut client = connecting.await.unwrap();
     round_trip(&mut cell.guest, &mut client, b"at first").await;
     cell.migrate();
+    assert_eq!(cell.hosts[0].gateway.release(), (0, 0), "the host still serves the port");
     round_trip(&mut cell.guest, &mut client, b"later on").await;
 }
 
 #[actix_rt::test]
-async fn udp_flow_keeps_source_address_after_migration() {
+async fn udp_flow_keeps_source_address_after_migration_until_the_old_host_is_drained() {
     let mut cell = Cell::start().await;
     let peer = UdpSocket::bind("127.0.0.2:0").await.unwrap();
     let remote = peer.local_addr().unwrap();
@@ -209,4 +216,29 @@ async fn udp_flow_keeps_source_address_after_migration() {
         timeout(WAIT_TIMEOUT, announced).await.expect("the first host announces its flows");
     }
     assert_eq!(seen[0], seen[1]);
+    cell.hosts[0].gateway.release();
+    let withdrawn = async {
+        while cell.hosts[1].gateway.return_paths.holder(&flow).is_some() {
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    timeout(WAIT_TIMEOUT / 2, withdrawn).await.expect("the first host withdraws the flow");
+    cell.guest.device.gateway.receive(Origin::NicSocket(SOCKET_ID.into()), NETWORK, &message);
+    timeout(WAIT_TIMEOUT, peer.recv_from(&mut [0; 16])).await.unwrap().unwrap();
+}
+
+#[actix_rt::test]
+async fn drained_host_resets_both_ends_of_an_outbound_connection_and_counts_it() {
+    let mut cell = Cell::start().await;
+    let listener = TcpListener::bind("127.0.0.2:0").await.unwrap();
+    cell.guest.connect(listener.local_addr().unwrap());
+    cell.guest.until(|socket| socket.may_send().then_some(())).await;
+    let (mut peer, _) = listener.accept().await.unwrap();
+    assert_eq!(cell.hosts[0].gateway.release(), (0, 0), "the guest is still there");
+    cell.migrate();
+    round_trip(&mut cell.guest, &mut peer, b"later on").await;
+    assert_eq!([0, 0].map(|host| cell.hosts[host].gateway.release()), [(1, 0), (0, 0)]);
+    cell.guest.until(|socket| (socket.state() == State::Closed).then_some(())).await;
+    let error = timeout(WAIT_TIMEOUT, peer.read_u8()).await.unwrap().unwrap_err();
+    assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset);
 }

@@ -121,6 +121,16 @@ async fn occupied_host_port_is_served_once_released_by_other_listener() {
 }
 
 #[actix_rt::test]
+async fn worker_thread_relays_a_connection_to_a_published_port() {
+    let (_reserved, port) = free_port();
+    let (state, limits) =
+        (published(state(), Protocol::Tcp, port), Limits { threads: 1, ..Limits::default() });
+    let (gateway, packets) =
+        gateway_with_options(state, host(1), PublishOptions::default(), limits);
+    check(&mut Guest::new(gateway, packets), port).await;
+}
+
+#[actix_rt::test]
 async fn ports_reserved_for_host_are_never_bound() {
     let reserved = [free_port(), free_port(), free_port()];
     let [configured, reported, free] = reserved.each_ref().map(|(_, port)| *port);
@@ -129,7 +139,7 @@ async fn ports_reserved_for_host_are_never_bound() {
         ports.into_iter().fold(state(), |state, port| published(state, Protocol::Tcp, port));
     let state = NetworkState { own_ports: [reported].into(), ..state };
     let publishing = PublishOptions { own_ports: [configured].into(), ..Default::default() };
-    let (gateway, packets) = gateway_with_options(state, host(1), publishing);
+    let (gateway, packets) = gateway_with_options(state, host(1), publishing, Limits::default());
     let datapath = Arc::clone(gateway.flows.datapath());
     let mut guest = Guest::new(gateway, packets);
     guest.until(|_| (datapath.ports_unserved.load(Ordering::Relaxed) == 2).then_some(())).await;

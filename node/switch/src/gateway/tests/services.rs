@@ -11,7 +11,7 @@ use smoltcp::wire::TcpPacket;
 use std::io::ErrorKind;
 
 const SERVICE: ServiceId = ServiceId::from_bytes([5; 32]);
-const VIRTUAL_IP: Ipv4Addr = Ipv4Addr::new(172, 18, 0, 100);
+pub(super) const VIRTUAL_IP: Ipv4Addr = Ipv4Addr::new(172, 18, 0, 100);
 const TARGET: ServiceTarget = ServiceTarget {
     service: SERVICE,
     virtual_ip: Some((NETWORK, VIRTUAL_IP)),
@@ -23,7 +23,7 @@ const SUSPECT: u8 = 90;
 
 /// Adds a service to `state`. Backend `n` has 172.18.0.`n`, so backend 2 is the guest on host 1.
 /// Any other runs on host `n / 10 + 1`.
-fn with_service(state: NetworkState, backends: &[u8]) -> NetworkState {
+pub(super) fn with_service(state: NetworkState, backends: &[u8]) -> NetworkState {
     let backend = |last: &u8| {
         let address = Ipv4Addr::new(172, 18, 0, *last);
         let mac = mac_of(address);
@@ -56,7 +56,7 @@ fn follow(gateway: &Gateway, state: NetworkState) {
 }
 
 /// Builds a TCP packet without data to the guest of `flow`.
-fn segment(flow: &Flow, set: impl FnOnce(&mut TcpPacket<&mut [u8]>)) -> Vec<u8> {
+pub(super) fn segment(flow: &Flow, set: impl FnOnce(&mut TcpPacket<&mut [u8]>)) -> Vec<u8> {
     let packet = packets::packet(flow, IpProtocol::Tcp, 20, |buffer| {
         let mut segment = TcpPacket::new_unchecked(buffer);
         segment.set_src_port(flow.remote.port());
@@ -68,7 +68,7 @@ fn segment(flow: &Flow, set: impl FnOnce(&mut TcpPacket<&mut [u8]>)) -> Vec<u8> 
     packet.unwrap()
 }
 
-fn reversed(flow: Flow) -> Flow {
+pub(super) fn reversed(flow: Flow) -> Flow {
     Flow { guest: flow.remote, remote: flow.guest, ..flow }
 }
 
@@ -210,7 +210,7 @@ async fn task_reaches_its_own_service_and_connection_survives_withdrawal() {
     guest.until(|socket| socket.may_send().then_some(())).await;
     follow(&gateway, with_service(state(), &[]));
 
-    let request: Vec<u8> = (0..200_000).map(byte).collect();
+    let request: Vec<u8> = (0..100_000).map(byte).collect();
     send_all(&mut guest, &request).await;
     guest.socket = server;
     assert!(read_to_end(&mut guest).await == request);

@@ -279,7 +279,9 @@ async fn guest_that_exhausts_flow_budget_does_not_affect_other_guests() {
     let mut other = state.cables[SOCKET_ID].clone();
     (other.nics[0].address, other.nics[0].mac) = (web, mac_of(web));
     state.cables.insert(socket_id.to_owned(), other);
-    let (gateway, _packets) = gateway(state, host(1));
+    let limits = Limits { connections: 100, ..Limits::default() };
+    let (gateway, _packets) =
+        gateway_with_options(state, host(1), PublishOptions::default(), limits);
     let open = |guest: Ipv4Addr, port: u16| {
         let guest = SocketAddr::new(guest.into(), port);
         gateway.flows.open(Flow {
@@ -290,7 +292,7 @@ async fn guest_that_exhausts_flow_budget_does_not_affect_other_guests() {
         })
     };
     let spent: Vec<_> = (1..u16::MAX).map_while(|port| open(GUEST, port)).collect();
-    assert!(spent.len() < 10_000, "{}", spent.len());
+    assert_eq!(spent.len(), 100);
     assert!(open(GUEST, u16::MAX).is_none());
     assert!(open(web, 1).is_some());
     drop((spent, listener));

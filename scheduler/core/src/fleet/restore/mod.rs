@@ -106,7 +106,7 @@ impl Fleet {
                 .contains(&BalancingMode::Automatic)
         };
         let has_policy = self.homes().next().is_some()
-            || self.clusters().any(balances)
+            || self.clusters().any(|it| balances(it) || it.policy.preemption)
             || !self.rules.rules.is_empty();
         if has_policy && self.recovered_from().is_some() {
             self.put_hold(at, Record::Cell, Hold::Moves);

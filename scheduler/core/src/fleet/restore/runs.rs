@@ -122,11 +122,18 @@ impl Fleet {
 
     /// Nothing is stopped for a container VM that may have been removed since the backup. System VMs have no
     /// mark for that, and a task loses it at its first start request, so only a run in the restored cell confirms them.
+    /// A task that replaces one of the backup waits until an operator has confirmed the backup's policies.
     pub(crate) fn may_preempt(&self, vm: &ContainerVm) -> bool {
         let is_current =
             self.is_newer_than_restore(&vm.meta) || vm.epoch >= self.incarnation.first_epoch();
         let is_unmarked = vm.is_system_vm() || vm.task().is_some() && vm.epoch == Epoch(0);
-        !vm.extension.unconfirmed() && (is_current || !is_unmarked)
+        let is_for_stale_service = vm.epoch == Epoch(0)
+            && self.are_moves_held()
+            && vm
+                .task()
+                .and_then(|task| self.service(task.service))
+                .is_some_and(|service| !self.is_newer_than_restore(&service.meta));
+        !vm.extension.unconfirmed() && (is_current || !is_unmarked) && !is_for_stale_service
     }
 
     /// Whether berth may start the container VM without a client's request.

@@ -133,6 +133,13 @@ impl Fleet {
         members.filter_map(|((_, task), _)| self.container(*task))
     }
 
+    /// Returns the slots that have a ready task, in ascending order.
+    pub(in crate::fleet) fn ready_slots(&self, service: ServiceId) -> Vec<u32> {
+        let members =
+            self.indexes.services.tasks.get(&service).into_iter().flat_map(|it| &it.members);
+        members.filter(|(_, member)| member.is_ready).map(|((slot, _), _)| *slot).collect()
+    }
+
     /// Adds a task to the index, or updates its entries. Does nothing for other container VMs.
     pub(in crate::fleet) fn index_task(&mut self, vm: &ContainerVm) {
         let Some(task) = vm.task() else { return };

@@ -87,7 +87,11 @@ impl Fleet {
         let Some(rollout) = rollout.filter(|_| self.has_safeguards()) else {
             return BTreeMap::new();
         };
-        let slots = self.slots(service).iter().filter(|it| !rollout.failed.contains(it));
+        let ready = self.ready_slots(service.id);
+        let slots = self
+            .slots(service)
+            .iter()
+            .filter(|it| ready.binary_search(it).is_err() && !rollout.failed.contains(it));
         let mut all =
             BTreeMap::from_iter(slots.filter_map(|it| Some((it, self.obstacle(service, it)?))));
         if service.problem.is_none() && all.values().all(|it| *it != Obstacle::NoHost) {

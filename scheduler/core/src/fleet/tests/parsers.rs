@@ -107,6 +107,7 @@ fn arbitrary_node_messages_decode_and_apply_without_panic() {
             | FromNode::Obeyed { .. }
             | FromNode::WholeWanted { .. }
             | FromNode::Sightings(_)
+            | FromNode::Resume(_)
             | FromNode::Usage(_) => return Ok(()),
         };
         let mut fleet = cell.fleet.clone();

@@ -2,7 +2,9 @@
 //! or the bytes that are sent, in a cell and in one with four times as many hosts.
 
 use super::super::testing::*;
-use crate::directory::{SentDirectory, SentRanges, directory_for, hosts_concerned, ranges_for};
+use crate::directory::{
+    SentDirectory, SentRanges, TableSessions, directory_for, hosts_concerned, ranges_for,
+};
 use crate::fleet::{Fleet, count_visits};
 use crate::mobility::{Leaving, drain_status};
 use crate::placement::{Guides, PlacementIndex, PlacementQuery, explain, relocation, scan};
@@ -83,7 +85,9 @@ impl Large {
             cell.list_clusters(&[3, 4]);
         }
         clusters.for_each(|datastore| drop(cell.apply(TENANT, new_image(&[], datastore))));
-        cell.apply(TENANT, CommandBody::CreateNetwork(Box::new(new_network(1))));
+        let mut network = Box::new(new_network(1));
+        network.subnet.iter_mut().for_each(|subnet| subnet.prefix = 24);
+        cell.apply(TENANT, CommandBody::CreateNetwork(network));
         let apart = RuleKind::Apart { scope: Scope::Host, unless_same: None };
         cell.apply(TENANT, rule(1, "app=web", apart));
         let kind = RuleKind::Spread { scope: Scope::Domain("rack".to_owned()), max_skew: 1 };
@@ -173,6 +177,25 @@ fn creating_and_starting_a_vm_reads_the_same_number_of_records() {
             count_visits(|| cell.run(3, true)).1
         });
     }
+}
+
+#[test]
+fn start_after_a_new_rule_loads_only_one_cluster_for_admission_control() {
+    assert_constant(Layout::Listed, |mut cell| {
+        let admission = berth_model::Admission::DomainFailure { level: "rack".to_owned() };
+        for cluster in Vec::from_iter(cell.fleet.clusters().map(|it| it.id)) {
+            let policy = ClusterPolicy { admission: admission.clone(), ..ClusterPolicy::default() };
+            cell.apply(EndpointId::SYSTEM, CommandBody::SetPolicy { cluster, policy });
+        }
+        let mut index = PlacementIndex::new(Arc::clone(&cell.fleet));
+        let (demand, labels) = (demand(), BTreeMap::new());
+        let query = PlacementQuery::run(TENANT, &demand, &labels, None);
+        index.decide(&query).unwrap();
+        let apart = RuleKind::Apart { scope: Scope::Host, unless_same: None };
+        cell.apply(TENANT, rule(9, "app=db", apart));
+        index.sync(&cell.fleet);
+        count_visits(|| index.decide(&query).unwrap()).1
+    });
 }
 
 #[test]
@@ -368,6 +391,67 @@ fn new_port_sends_the_same_number_of_bytes_to_all_hosts_together() {
             bytes.values().sum()
         });
     }
+}
+
+#[test]
+fn new_members_are_encoded_once_however_many_hosts_receive_them() {
+    let [few, many] = [4, 16].map(|hosts: u8| {
+        let (mut cell, mut tables) =
+            (Large::new(SIZES[0], Layout::Unlisted), TableSessions::default());
+        let all = Vec::from_iter((0..hosts.into()).map(large_host_id));
+        for (n, host) in (1..).zip(&all) {
+            cell.run_as("app=other", Some(*host), n, false);
+        }
+        all.iter().for_each(|host| drop(tables.send(&cell.fleet, *host)));
+        for n in 100..200 {
+            cell.run_as("app=other", Some(large_host_id(6 * u32::from(n) - 560)), n, false);
+        }
+        let send = |host: &HostId| assert!(tables.send(&cell.fleet, *host)[0] > 100 * 80);
+        let visits = count_visits(|| all.iter().for_each(send)).1;
+        all.iter().for_each(|host| tables.check(&cell.fleet, *host).unwrap());
+        visits
+    });
+    assert!(few >= 100 && many <= few + few / 4, "{few}, then {many}");
+}
+
+#[test]
+fn new_leader_sends_only_the_tables_that_have_changed() {
+    for hosts in SIZES {
+        let (mut cell, mut tables) =
+            (Large::new(hosts, Layout::OneCluster), TableSessions::default());
+        let host = cell.run(1, true);
+        let whole = tables.send(&cell.fleet, host);
+        assert!(whole.iter().sum::<usize>() > 50 * hosts as usize);
+        assert!(whole.iter().all(|size| *size < 33 << 10), "{whole:?}");
+        tables.change_leader();
+        assert_eq!(tables.send(&cell.fleet, host), [0; 0]);
+        cell.run(2, false);
+        tables.change_leader();
+        let members = tables.send(&cell.fleet, host);
+        assert!((1..500).contains(&members.iter().sum::<usize>()), "{members:?}");
+        tables.check(&cell.fleet, host).unwrap();
+    }
+}
+
+#[test]
+fn host_that_is_behind_the_log_of_a_table_receives_the_whole_table() {
+    let (mut cell, mut tables) = (Large::new(SIZES[0], Layout::Unlisted), TableSessions::default());
+    let [current, behind] = [1, 2].map(|n| cell.run(n, false));
+    tables.check(&cell.fleet, behind).unwrap();
+    for n in 3..200 {
+        let host = cell.run(n, false);
+        tables.send(&cell.fleet, current);
+        cell.report_started(n, host);
+        let (container, finished_at) = (vm_id(n), cell.fleet.time());
+        let epoch = cell.fleet.container(container).unwrap().epoch;
+        let exit =
+            berth_model::container::Exit { code: 0, oom_killed: false, error: String::new() };
+        let facts = vec![Fact::VmExited { container, epoch, exit, finished_at }];
+        cell.apply(EndpointId::SYSTEM, CommandBody::Observe { host, facts });
+    }
+    cell.run(200, false);
+    assert!((1..1000).contains(&tables.send(&cell.fleet, behind).iter().sum::<usize>()));
+    [current, behind].into_iter().for_each(|host| tables.check(&cell.fleet, host).unwrap());
 }
 
 #[test]

@@ -64,6 +64,44 @@ fn no_container_starts_on_a_new_volume_until_its_restore_succeeds() {
 }
 
 #[test]
+fn no_container_starts_on_a_half_restored_project_until_that_is_repaired_or_accepted() {
+    let (done, failed) =
+        (JobState::Done { note: String::new() }, JobState::Failed { why: "damaged".to_owned() });
+    for (fails_first, is_accepted) in [(true, true), (true, false), (false, true), (false, false)] {
+        let mut cell = cell();
+        cell.apply(restore([new(1), new(2)])).unwrap();
+        let end = |cell: &mut Cell, n, state: &JobState| {
+            let since = cell.fleet.volume(volume_id(n)).unwrap().job.as_ref().unwrap().since;
+            let report = Box::new(JobReport { state: state.clone(), snapshots: None });
+            cell.apply(CommandBody::TellVolumeJob { id: volume_id(n), since, report }).unwrap();
+        };
+        let mut restore_both = |ends: [(u8, &JobState); 2], is_first: bool| {
+            if !is_first {
+                cell.apply(restore([1, 2].map(|n| RestoreTarget::Existing(volume_id(n))))).unwrap();
+            }
+            ends.into_iter().for_each(|(n, state)| end(&mut cell, n, state));
+            cell.fleet.restore_problem(volume(&cell)).is_some()
+        };
+        assert!(!restore_both([(2, &done), (1, &done)], true));
+        assert!(!restore_both([(1, &failed), (2, &failed)], false));
+        let mut ends = [(2, &done), (1, &failed)];
+        ends.rotate_left(fails_first.into());
+        assert!(restore_both(ends, false));
+
+        cell.create_spec(1, 100, mounting(&[(1, true)]));
+        let refused = cell.apply(CommandBody::StartContainer { id: vm_id(1) }).unwrap_err();
+        assert!(refused.to_string().contains("different times"), "{refused}");
+        if is_accepted {
+            cell.apply(DataCommand::GiveUpRestore(volume_id(1)).into()).unwrap();
+        } else {
+            cell.apply(restore([RestoreTarget::Existing(volume_id(1))])).unwrap();
+            end(&mut cell, 1, &done);
+        }
+        cell.run(1, 1);
+    }
+}
+
+#[test]
 fn restore_with_one_mounted_volume_changes_none() {
     let mut cell = cell();
     cell.create_volume(new_volume(1, 100)).unwrap();

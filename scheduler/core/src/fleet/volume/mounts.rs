@@ -77,6 +77,20 @@ impl Fleet {
         Arc::new(ContainerSpec { network, ..ContainerSpec::clone(&spec) })
     }
 
+    /// Whether [`Self::spec_for_node`] would still give the networks in `built`, which it has returned for
+    /// the same spec without volumes.
+    pub(crate) fn has_current_networks(&self, vm: &ContainerVm, built: &ContainerSpec) -> bool {
+        let Some(stored) = vm.spec.network.attachments() else { return true };
+        let nics = built.network.attachments().map_or(&[][..], |it| &it.nics);
+        let is_current = |nic: &berth_model::Nic| {
+            nic.found
+                .as_ref()
+                .zip(self.networks.get(&nic.network))
+                .is_some_and(|(old, new)| Arc::ptr_eq(old, new))
+        };
+        vm.state.holds_volumes() && nics.len() == stored.nics.len() && nics.iter().all(is_current)
+    }
+
     pub(super) fn with_found_volumes(
         &self,
         endpoint: EndpointId,

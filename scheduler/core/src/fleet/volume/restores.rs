@@ -2,7 +2,8 @@
 //! datastore is lost.
 //!
 //! Guarantees: a volume that has no disk because its restore did not succeed cannot be mounted, so no
-//! container starts on an empty disk instead.
+//! container starts on an empty disk instead. Neither can a volume that kept its data while others were
+//! restored with it, so no container starts on data from different times.
 
 use crate::fleet::admit::invalid;
 use crate::fleet::{ApplyContext, Fleet};
@@ -27,12 +28,26 @@ impl Fleet {
             && self.extension(&Record::Volume(volume.id)).restoring().is_some()
     }
 
-    pub(super) fn check_restored(&self, volume: &Volume) -> Result<(), Rejection> {
-        if !self.awaits_restore(volume) {
-            return Ok(());
+    /// Whether a restore of several volumes has replaced the data of another one, but not of this one.
+    pub fn is_unrestored(&self, volume: &Volume) -> bool {
+        self.extension(&Record::Volume(volume.id)).get(SettingKind::Unrestored).is_some()
+    }
+
+    /// Returns why the volume cannot be mounted after a restore, and the way out.
+    pub fn restore_problem(&self, volume: &Volume) -> Option<&'static str> {
+        if self.awaits_restore(volume) {
+            return Some(
+                "its restore did not complete; repeat `berth volume restore`, or remove the volume to start without the backup",
+            );
         }
-        let rule = "its restore did not complete; repeat `berth volume restore`, or remove the volume to start without the backup";
-        Err(invalid("volume", &volume.name, rule))
+        self.is_unrestored(volume).then_some(
+            "its restore did not complete, unlike that of other data; repeat `berth volume restore`, \
+             or accept data from different times with `berth volume cancel`",
+        )
+    }
+
+    pub(super) fn check_restored(&self, volume: &Volume) -> Result<(), Rejection> {
+        self.restore_problem(volume).map_or(Ok(()), |it| Err(invalid("volume", &volume.name, it)))
     }
 
     pub(in crate::fleet) fn apply_data(
@@ -50,6 +65,11 @@ impl Fleet {
             }
             DataCommand::MovePath { from, to } => fleet.move_path(at, &from, &to),
             DataCommand::ForgetPaths(paths) => fleet.forget_paths(at, &paths),
+            DataCommand::GiveUpRestore(id) => {
+                fleet.touchable_volume(at, id)?;
+                fleet.unmark_unrestored(at, id);
+                Ok(Change::VolumeChanged { volume: id })
+            }
         })
     }
 
@@ -60,6 +80,12 @@ impl Fleet {
         id: VolumeId,
         source: Option<RestoreSource>,
     ) {
+        if source.as_ref().is_some_and(|it| !it.skips_damaged) {
+            for peer in self.unfinished_peers(id) {
+                self.change_extension(at, Record::Volume(peer), |it| it.set(Setting::Unrestored));
+            }
+        }
+        self.unmark_unrestored(at, id);
         self.change_extension(at, Record::Volume(id), |it| it.remove(SettingKind::Restoring));
         let Some(RestoreSource { directories, uses, mut labels, .. }) = source else {
             return self.note_restored(at, id, Vec::new());
@@ -72,6 +98,17 @@ impl Fleet {
             self.redefine_volume(at, id, |it| it.meta.labels.extend(labels));
         }
         self.note_restored(at, id, uses);
+    }
+
+    fn unmark_unrestored(&mut self, at: ApplyContext, id: VolumeId) {
+        self.change_extension(at, Record::Volume(id), |it| it.remove(SettingKind::Unrestored));
+    }
+
+    /// Returns the other volumes of the volume's restore whose data has not been replaced.
+    fn unfinished_peers(&self, id: VolumeId) -> Vec<VolumeId> {
+        let since = |id| self.extension(&Record::Volume(id)).restoring().map(|it| it.0);
+        let others = self.volume(id).into_iter().flat_map(|it| self.volumes_of(it.endpoint()));
+        others.map(|it| it.id).filter(|it| *it != id && since(*it) == since(id)).collect()
     }
 
     fn start_restore(&mut self, at: ApplyContext, restore: VolumeRestore) -> Answer {

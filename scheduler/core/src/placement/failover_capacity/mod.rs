@@ -34,6 +34,13 @@ use tracker::ClusterTracker;
 #[derive(Debug, Default)]
 pub struct FailoverCapacity {
     trackers: BTreeMap<ClusterId, ClusterTracker>,
+    /// The number of hosts that [`Self::admits`] has refused.
+    pub(crate) refusals: u64,
+    /// Whether [`Self::admits`] leaves the restart plans to [`Self::check_deferred`].
+    is_deferred: bool,
+    /// The number of times that restart plans have been checked.
+    #[cfg(test)]
+    pub(crate) checks: u64,
 }
 
 impl FailoverCapacity {
@@ -61,15 +68,19 @@ impl FailoverCapacity {
         let tracked = clusters.filter(|cluster| Self::is_needed_for(&cluster.policy.admission));
         let trackers =
             tracked.map(|cluster| (cluster.id, ClusterTracker::new(fleet, cluster))).collect();
-        FailoverCapacity { trackers }
+        FailoverCapacity { trackers, ..FailoverCapacity::default() }
     }
 
-    /// Builds the cluster's tracker, if its policy needs one and it has none yet.
-    pub(super) fn track(&mut self, fleet: &Fleet, id: ClusterId) {
+    /// Builds the cluster's tracker, if its policy needs one and it has none yet. Returns whether it did.
+    pub(super) fn track(&mut self, fleet: &Fleet, id: ClusterId) -> bool {
         let cluster = fleet.cluster(id).filter(|it| Self::is_needed_for(&it.policy.admission));
-        if let Some(cluster) = cluster {
-            self.trackers.entry(id).or_insert_with(|| ClusterTracker::new(fleet, cluster));
-        }
+        let cluster = cluster.filter(|_| !self.trackers.contains_key(&id));
+        cluster.map(|it| self.trackers.insert(id, ClusterTracker::new(fleet, it))).is_some()
+    }
+
+    /// Drops all trackers.
+    pub(super) fn forget(&mut self) {
+        self.trackers.clear();
     }
 
     pub fn is_empty(&self) -> bool {
@@ -94,6 +105,22 @@ impl FailoverCapacity {
         }
     }
 
+    /// Reloads the placed container VMs whose request has changed since the fleet `older`, such as the
+    /// priority that a file server inherits. Such a change need not alter the load of their host.
+    pub(super) fn follow_requests(&mut self, fleet: &Fleet, older: &Fleet) {
+        for (id, vm) in fleet.containers_changed(older) {
+            let Some((old, new)) = older.container(id).zip(vm) else { continue };
+            let is_same = (&old.spec.demand, old.labels(), old.datastore, old.displaced)
+                == (&new.spec.demand, new.labels(), new.datastore, new.displaced);
+            if let Some(host) = new.state.charged().and_then(|(host, _)| fleet.host(host))
+                && let Some(tracker) = self.trackers.get_mut(&host.cluster).filter(|_| !is_same)
+            {
+                tracker.leave(MemberKey::Placed(Victim::ContainerVm(id)));
+                tracker.follow(fleet, host);
+            }
+        }
+    }
+
     /// Updates the failover capacity tracking with the current state of a host and its container
     /// VMs in `fleet`.
     pub fn follow(&mut self, fleet: &Fleet, host: &Host) {
@@ -109,10 +136,33 @@ impl FailoverCapacity {
         host: &Host,
         newcomer: &MemberSpec<'_>,
     ) -> Result<(), PlacementRefusal> {
-        match self.trackers.get_mut(&host.cluster) {
-            Some(tracker) => tracker.admit(fleet, host, newcomer),
-            None => Ok(()),
-        }
+        self.trackers.get_mut(&host.cluster).map_or(Ok(()), |it| it.admit(fleet, host, newcomer))
+    }
+
+    /// Like [`Self::admit`], without the reason.
+    pub(super) fn admits(&mut self, fleet: &Fleet, host: &Host, newcomer: &MemberSpec<'_>) -> bool {
+        let is_admitted =
+            self.trackers.get_mut(&host.cluster).is_none_or(|it| match self.is_deferred {
+                true => it.admits_deferred(host, newcomer),
+                false => it.admits(fleet, host, newcomer),
+            });
+        self.refusals += u64::from(!is_admitted);
+        #[cfg(test)]
+        (self.checks += u64::from(!self.is_deferred));
+        is_admitted
+    }
+
+    /// Begins or ends a series of placements whose restart plans are checked together.
+    pub(super) fn defer_checks(&mut self, is_deferred: bool) {
+        self.is_deferred = is_deferred;
+        self.trackers.values_mut().for_each(ClusterTracker::end_deferral);
+    }
+
+    /// Whether the placements since [`Self::defer_checks`] strand no further member.
+    pub(super) fn check_deferred(&mut self) -> bool {
+        #[cfg(test)]
+        (self.checks += 1);
+        self.trackers.values_mut().all(ClusterTracker::check_deferred)
     }
 
     /// Counts a proposed, uncommitted placement on `host` against its cluster's failover capacity.

@@ -14,7 +14,8 @@ use berth_model::cluster::{Admission, Cluster};
 use berth_model::placement::reservation::Victim;
 use berth_model::{Host, HostId, HostState, Reservation, ReservationId, Scope};
 use berth_scheduler_solvers::failover::{
-    CpuMemory, Dedicated, Failover, Handle, Host as Seen, Slot, SlotPolicy, SlotSize, Tolerance,
+    CpuMemory, Dedicated, Failover, Handle, Host as Seen, Slot, SlotPolicy, SlotSize, Stranded,
+    Tolerance,
 };
 use numbering::RestartClass;
 use std::collections::{BTreeMap, BTreeSet};
@@ -60,6 +61,8 @@ pub(super) struct ClusterTracker {
     bundles: bundles::Bundles,
     free: Vec<Handle>,
     next: Handle,
+    /// The members that were stranded before the checks were deferred.
+    before_deferral: Option<Stranded>,
 }
 
 /// A container VM, reservation or proposed placement that counts against the cluster's failover
@@ -132,6 +135,7 @@ impl ClusterTracker {
             bundles: bundles::Bundles::default(),
             free: Vec::new(),
             next: 0,
+            before_deferral: None,
         };
         for host in &here {
             tracker.follow(fleet, host);

@@ -1,7 +1,6 @@
 //! Placement decisions on the index.
 
 use super::checks::{FinalCheck, HostChecks, NoFinalCheck, RuleCheck};
-use super::dense::Dense;
 use super::direct::Scorer;
 use super::shape::{RequestShape, TAKES_DISK};
 
@@ -174,27 +173,30 @@ impl PlacementIndex {
                 self.views.ensure(rule_match, &self.fleet, &self.dense.layout, &self.tickets);
             }
         }
-        if query.is_under_admission() {
-            self.track_failover_capacity();
-        }
-        let checks_failover = query.is_under_admission() && !self.failover_capacity.is_empty();
+        let checks_failover = self.checks_failover(query);
         let assigns_per_host = RequestShape::assigns_per_host(query, matched);
         if !checks_failover && !assigns_per_host {
             return self.search(query, matched, candidates, class, NoFinalCheck);
         }
-        let projected = self.projected_disks_and_groups();
+        let projected = assigns_per_host.then(|| self.projected_disks_and_groups());
         let mut failover_capacity = std::mem::take(&mut self.failover_capacity);
         let last = FinalChecks {
-            projected: &projected,
-            dense: &self.dense,
+            index: self,
+            projected: projected.as_deref(),
             query,
             matched,
-            assigns_per_host,
+            class,
             failover_capacity: checks_failover.then_some(&mut failover_capacity),
         };
         let found = self.search(query, matched, candidates, class, last);
         self.failover_capacity = failover_capacity;
         found
+    }
+
+    /// Whether some cluster checks the query against restart plans or slots.
+    pub(super) fn checks_failover(&self, query: &PlacementQuery<'_>) -> bool {
+        query.is_under_admission()
+            && self.dense.policies.iter().any(|it| FailoverCapacity::is_needed_for(&it.admission))
     }
 
     fn search<L: FinalCheck>(
@@ -374,7 +376,20 @@ impl PlacementIndex {
             let chosen = datastore::choose(&projected, projected.host(host)?, query, matched)?;
             return Some(Placement { host, numa, delta: chosen.delta, disks: chosen.disks });
         }
+        let (delta, disks) = self.disks_on(query, matched, leaf, class);
+        Some(Placement { host, numa, delta, disks })
+    }
+
+    /// Returns the datastores of the delta disk and of the other disk, for a request with at most one new disk.
+    fn disks_on(
+        &self,
+        query: &PlacementQuery<'_>,
+        matched: &MatchedRules,
+        leaf: usize,
+        class: Option<usize>,
+    ) -> (Option<DatastoreId>, Vec<DatastoreId>) {
         let new_disk_store = match class {
+            _ if query.demand.disks.is_empty() && matches!(query.delta, Delta::Placed(_)) => None,
             Some(class) => {
                 let class = self.classes.get(class);
                 let mask = |store| class.masks[store];
@@ -387,14 +402,13 @@ impl PlacementIndex {
                 self.store_on(&shape, leaf, mask, penalty)
             }
         };
-        let (delta, disks) = match (query.delta, new_disk_store, query.demand.disks.is_empty()) {
+        match (query.delta, new_disk_store, query.demand.disks.is_empty()) {
             (Delta::Placed(id), None, _) => (Some(id), Vec::new()),
             (Delta::Placed(id), Some(disk), _) => (Some(id), vec![disk]),
             (Delta::Anywhere | Delta::New(_), Some(delta), true) => (Some(delta), Vec::new()),
             (Delta::Anywhere | Delta::New(_), Some(disk), false) => (None, vec![disk]),
             (Delta::Anywhere | Delta::New(_), None, _) => (None, Vec::new()),
-        };
-        Some(Placement { host, numa, delta, disks })
+        }
     }
 
     fn nodes(&self, query: &PlacementQuery<'_>, leaf: usize) -> Option<NumaNodes> {
@@ -439,52 +453,42 @@ impl PlacementIndex {
 /// The last checks on a candidate host: whether the request's disks fit its datastores, and whether
 /// the cluster keeps its failover capacity.
 struct FinalChecks<'a> {
-    projected: &'a Fleet,
-    dense: &'a Dense,
+    index: &'a PlacementIndex,
+    /// The fleet with the pending disks, if datastores must be assigned for each host.
+    projected: Option<&'a Fleet>,
     query: &'a PlacementQuery<'a>,
     matched: &'a MatchedRules,
-    assigns_per_host: bool,
+    class: Option<usize>,
     failover_capacity: Option<&'a mut FailoverCapacity>,
 }
 
 impl FinalCheck for FinalChecks<'_> {
     fn check(&mut self, leaf: usize) -> Option<u32> {
-        let mut penalty = 0;
-        if self.assigns_per_host {
-            let host = self.projected.host(self.dense.layout.hosts[leaf]?)?;
-            penalty = datastore::choose(self.projected, host, self.query, self.matched)?.penalty;
-        }
-        if let Some(failover_capacity) = &mut self.failover_capacity {
-            let host = self.projected.host(self.dense.layout.hosts[leaf]?)?;
-            let (delta, disks) =
-                disk_locations(self.projected, self.dense, self.query, self.matched, leaf)?;
-            let newcomer = self.query.newcomer(host.facts.vm_overhead, delta, &disks);
-            failover_capacity.admit(self.projected, host, &newcomer).ok()?;
-        }
-        Some(penalty)
-    }
-}
-
-/// Returns the datastores that the delta disk and the other disks would get on this host.
-fn disk_locations(
-    projected: &Fleet,
-    dense: &Dense,
-    query: &PlacementQuery<'_>,
-    matched: &MatchedRules,
-    leaf: usize,
-) -> Option<(Option<DatastoreId>, Vec<DatastoreId>)> {
-    let only = dense.stores.get(dense.rows[leaf].only_store as usize);
-    if query.demand.disks.is_empty() {
-        match (query.delta, only) {
-            (Delta::Placed(id) | Delta::New(id), _) => return Some((Some(id), Vec::new())),
-            (Delta::Anywhere, _) if query.demand.disk == Bytes::ZERO => {
-                return Some((None, Vec::new()));
+        let FinalChecks { index, query, matched, .. } = *self;
+        let (fleet, id) = (&*index.fleet, index.dense.layout.hosts[leaf]?);
+        let chosen = match self.projected {
+            Some(it) => Some(datastore::choose(it, it.host(id)?, query, matched)?),
+            None => None,
+        };
+        let penalty = chosen.as_ref().map_or(0, |it| it.penalty);
+        let is_tracked = FailoverCapacity::is_needed_for(&index.dense.policy(leaf)?.admission);
+        let Some(capacity) = self.failover_capacity.as_mut().filter(|_| is_tracked) else {
+            return Some(penalty);
+        };
+        let host = fleet.host(id)?;
+        if capacity.track(fleet, host.cluster) {
+            for (number, ticket) in index.tickets.iter() {
+                let on = fleet.host(ticket.host).filter(|it| it.cluster == host.cluster);
+                if let Some((on, member)) = on.and_then(|on| Some((on, ticket.newcomer()?))) {
+                    capacity.take(fleet, on, number, &member);
+                }
             }
-            (Delta::Anywhere, Some(only)) => return Some((Some(only.id), Vec::new())),
-            (Delta::Anywhere, None) => {}
         }
+        let (delta, disks) = match chosen {
+            Some(chosen) => (chosen.delta, chosen.disks),
+            None => index.disks_on(query, matched, leaf, self.class),
+        };
+        let newcomer = query.newcomer(host.facts.vm_overhead, delta, &disks);
+        capacity.admits(fleet, host, &newcomer).then_some(penalty)
     }
-    let host = projected.host(dense.layout.hosts[leaf]?)?;
-    let chosen = datastore::choose(projected, host, query, matched)?;
-    Some((chosen.delta, chosen.disks))
 }

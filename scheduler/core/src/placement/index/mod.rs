@@ -77,9 +77,8 @@ pub struct PlacementIndex {
     classes: ShapeClasses,
     views: CountsViews,
     tickets: Tickets,
+    /// A cluster's tracker is built when new demand first needs it. A failover does not.
     failover_capacity: FailoverCapacity,
-    /// Whether `failover_capacity` has been built since the topology last changed.
-    tracks_failover: bool,
     /// Cache of the last request's endpoint, labels and matched rules. Consecutive requests are
     /// usually alike.
     matched: (EndpointId, BTreeMap<String, String>, Arc<MatchedRules>),
@@ -110,7 +109,6 @@ impl PlacementIndex {
             views: CountsViews::default(),
             tickets: Tickets::default(),
             failover_capacity: FailoverCapacity::default(),
-            tracks_failover: false,
             matched: (EndpointId::SYSTEM, BTreeMap::new(), Arc::default()),
             latest: (HostId::from_bytes([0; 16]), usize::MAX),
             projected: None,
@@ -121,6 +119,16 @@ impl PlacementIndex {
     /// Whether the index counts a decision that its fleet does not show.
     pub(crate) fn has_tickets(&self) -> bool {
         !self.tickets.is_empty()
+    }
+
+    /// Grows with each host that a decision refuses for lack of failover capacity, which is costly.
+    pub(crate) fn failover_refusals(&self) -> u64 {
+        self.failover_capacity.refusals
+    }
+
+    #[cfg(test)]
+    pub(crate) fn failover_checks(&self) -> u64 {
+        self.failover_capacity.checks
     }
 
     /// The fleet that was last loaded into the index.

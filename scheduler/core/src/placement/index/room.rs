@@ -3,10 +3,14 @@
 //! Guarantees: the count equals the number of requests that can be placed one after another. Where
 //! the order of the placements cannot matter, it is summed host by host instead. A property test
 //! compares the two.
+//!
+//! Does not: check the restart plans after each of many placements. Plans that hold for some number of
+//! them count as holding for fewer. The final state is always checked.
 
 use super::PlacementIndex;
 use super::direct::Scorer;
 use super::shape::{RequestShape, TAKES_DISK};
+use super::tickets::Ticket;
 use super::tree::REFUSED;
 use crate::placement::{Delta, LoadBasis, PlacementQuery};
 use berth_model::{Admission, Bytes, Quota, Usage};
@@ -14,6 +18,62 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Number of placements between two checks for cancellation.
 const CHECK_INTERVAL: usize = 256;
+/// Divided by the number of hosts, the number of placements that are checked against the restart plans one by
+/// one before a bisection. A check costs more in a larger cell.
+const CHECKED_FIRST: usize = 3072;
+/// A bisection ends this close to the limit.
+const CHECKED_LAST: usize = 4;
+
+/// Placements that are made only to be counted.
+struct Trial<'a> {
+    index: &'a mut PlacementIndex,
+    queries: &'a [PlacementQuery<'a>],
+    is_cancelled: &'a dyn Fn() -> bool,
+    tickets: Vec<Ticket>,
+}
+
+impl Trial<'_> {
+    /// Adds placements, or undoes the newest, until there are `count`. Returns the number reached.
+    fn resize(&mut self, count: usize) -> usize {
+        if count < self.tickets.len() {
+            self.index.release_now(self.tickets.split_off(count));
+        }
+        let (mut current, mut refused) = (0, 0);
+        while self.tickets.len() < count && refused < self.queries.len() {
+            if self.tickets.len().is_multiple_of(CHECK_INTERVAL) && (self.is_cancelled)() {
+                break;
+            }
+            let query = &self.queries[current];
+            if let Some(place) = self.index.decide(query) {
+                self.tickets.push(self.index.take(query, &place));
+                refused = 0;
+            } else {
+                (current, refused) = ((current + 1) % self.queries.len(), refused + 1);
+            }
+        }
+        self.tickets.len()
+    }
+
+    /// Fills the hosts regardless of the restart plans, and then undoes placements until the plans hold.
+    /// Failover capacity is a small part of a cluster, so the search begins near the top.
+    fn bisect(&mut self, max: usize) {
+        self.index.failover_capacity.defer_checks(true);
+        let (mut low, mut high) = (self.tickets.len(), self.resize(max));
+        if !self.index.failover_capacity.check_deferred() {
+            let mut step = (high - low) / 16 + 1;
+            while high - low > CHECKED_LAST && !(self.is_cancelled)() {
+                let count = high.saturating_sub(step).max(low.midpoint(high));
+                if self.resize(count) == count && self.index.failover_capacity.check_deferred() {
+                    low = count;
+                } else {
+                    (high, step) = (count, step.saturating_mul(2));
+                }
+            }
+            self.resize(low);
+        }
+        self.index.failover_capacity.defer_checks(false);
+    }
+}
 
 impl PlacementIndex {
     /// Counts how many more such requests fit, up to `max`.
@@ -30,23 +90,20 @@ impl PlacementIndex {
         max: u64,
         is_cancelled: &dyn Fn() -> bool,
     ) -> u64 {
-        let (mut tickets, mut current, mut refused) = (Vec::new(), 0, 0);
-        while (tickets.len() as u64) < max && refused < queries.len() {
-            if tickets.len().is_multiple_of(CHECK_INTERVAL) && is_cancelled() {
-                break;
+        let max = usize::try_from(max).unwrap_or(usize::MAX);
+        let first = CHECKED_FIRST.div_ceil(self.fleet.hosts().len().max(1));
+        let mut trial = Trial { index: self, queries, is_cancelled, tickets: Vec::new() };
+        let is_full = trial.resize(max.min(first)) < first;
+        if !is_full {
+            if queries.iter().any(|query| trial.index.checks_failover(query)) {
+                trial.bisect(max);
             }
-            let query = &queries[current];
-            if let Some(place) = self.decide(query) {
-                tickets.push(self.take(query, &place));
-                refused = 0;
-            } else {
-                (current, refused) = ((current + 1) % queries.len(), refused + 1);
-            }
+            trial.resize(max);
+            // Building a tracker again costs less than removing this many members.
+            trial.index.failover_capacity.forget();
         }
-        let room = tickets.len() as u64;
-        for ticket in tickets.into_iter().rev() {
-            self.release_now(ticket);
-        }
+        let room = trial.tickets.len() as u64;
+        trial.resize(0);
         room
     }
 
@@ -57,6 +114,17 @@ impl PlacementIndex {
         let mut overheads = BTreeSet::new();
         let room = self.room_on_hosts(query, &mut overheads)?;
         Some(room.min(self.room_in_quota(query, &overheads)?))
+    }
+
+    /// Whether a quota, a rule or a shared datastore lets `count` such placements affect those in other clusters.
+    pub(crate) fn links_clusters(&mut self, query: &PlacementQuery<'_>, count: u64) -> bool {
+        self.refresh();
+        let matched = self.matched(query);
+        let space = query.demand.disk_total().0.saturating_mul(count);
+        let mut short = self.dense.stores.iter().filter(|store| store.free().0 < space);
+        matched.required.iter().chain(&matched.preferred).any(|rule| rule.scope().is_some())
+            || short.any(|store| self.fleet.clusters_at(store.id).nth(1).is_some())
+            || self.fleet.endpoint(query.endpoint).is_some_and(|it| it.quota != Quota::default())
     }
 
     /// Returns how many requests the endpoint's quota allows, or `None` if that depends on which of

@@ -7,7 +7,6 @@ use super::journal::Journal;
 use super::views::group_of;
 use crate::fleet::rules::GroupKey;
 use crate::fleet::{Diff, Fleet, HostLoad, ProjectedHostLoad};
-use crate::placement::failover_capacity::FailoverCapacity;
 use berth_model::{DatastoreId, Host, HostAllocations, HostFacts};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -30,6 +29,7 @@ impl PlacementIndex {
         let diff = fleet.diff(&self.fleet);
         if !self.failover_capacity.is_empty() && !self.stale {
             self.failover_capacity.follow_reservations(fleet, &self.fleet);
+            self.failover_capacity.follow_requests(fleet, &self.fleet);
         }
         self.fleet = Arc::clone(fleet);
         self.projected = None;
@@ -112,21 +112,7 @@ impl PlacementIndex {
         for leaf in self.dense.refresh_open_flags(&self.fleet) {
             self.hosts.add(leaf);
         }
-        self.forget_failover_capacity();
-    }
-
-    fn forget_failover_capacity(&mut self) {
-        (self.failover_capacity, self.tracks_failover) = Default::default();
-    }
-
-    /// Builds the trackers when new demand first needs them. A failover does not.
-    pub(super) fn track_failover_capacity(&mut self) {
-        if std::mem::replace(&mut self.tracks_failover, true) {
-            return;
-        }
-        self.failover_capacity = FailoverCapacity::of(&self.fleet);
-        let numbers: Vec<u32> = self.tickets.iter().map(|(number, _)| number).collect();
-        numbers.into_iter().for_each(|number| self.track_for_failover(number));
+        self.failover_capacity.forget();
     }
 
     /// Releases the capacity that a proposed, uncommitted placement holds in the index. Adds the
@@ -216,7 +202,7 @@ impl PlacementIndex {
             self.dense.add_ticket(number, allocation);
         }
         self.rules = self.fleet.rules().cloned().collect();
-        self.forget_failover_capacity();
+        self.failover_capacity.forget();
     }
 
     fn learning_is_due(&self) -> bool {

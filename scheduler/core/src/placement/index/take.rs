@@ -70,14 +70,14 @@ impl PlacementIndex {
         place.map(|place| (place, Vec::new())).or_else(|| victims::displace(&fleet, query))
     }
 
-    /// Releases the capacity that a proposed, uncommitted placement holds in the index at once,
+    /// Releases the capacity that proposed, uncommitted placements hold in the index at once,
     /// without waiting for the next `sync`.
-    pub(super) fn release_now(&mut self, ticket: Ticket) {
+    pub(super) fn release_now(&mut self, tickets: Vec<Ticket>) {
         let mut touched = Touched::default();
-        self.release_ticket(ticket.0, &mut touched);
-        let arrivals = self.arrivals;
+        let arrivals = self.arrivals.saturating_sub(tickets.len() as u64);
+        tickets.into_iter().rev().for_each(|ticket| self.release_ticket(ticket.0, &mut touched));
         self.reload(touched);
-        self.arrivals = arrivals.saturating_sub(1);
+        self.arrivals = arrivals;
         self.projected = None;
     }
 
@@ -105,7 +105,7 @@ impl PlacementIndex {
     }
 
     /// Counts a proposed, uncommitted placement against its cluster's failover capacity.
-    pub(super) fn track_for_failover(&mut self, number: u32) {
+    fn track_for_failover(&mut self, number: u32) {
         if self.failover_capacity.is_empty() {
             return;
         }

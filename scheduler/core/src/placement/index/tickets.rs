@@ -160,7 +160,9 @@ impl Tickets {
 
     fn ungroup(&mut self, key: &GroupKey, number: u32) {
         if let Some(numbers) = self.by_group.get_mut(key) {
-            numbers.retain(|other| *other != number);
+            if let Some(position) = numbers.iter().rposition(|other| *other == number) {
+                numbers.remove(position);
+            }
             if numbers.is_empty() {
                 self.by_group.remove(key);
             }

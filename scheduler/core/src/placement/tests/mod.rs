@@ -3,6 +3,7 @@
 mod equivalence;
 mod preemption;
 mod relaxing;
+mod room;
 
 use super::{Guides, PlacementIndex, PlacementQuery, explain, scan};
 use crate::fleet::Fleet;

@@ -9,8 +9,8 @@ use super::worker::{Now, PlacementWorker};
 use crate::placement::{PlacementIndex, PlacementQuery, Ticket};
 use crate::planner::parked::ParkedRefusal;
 use crate::planner::requeue::ChangeKinds;
-use berth_model::{Demand, EndpointId, Placement, PlacementSpec, Victim};
-use std::collections::BTreeMap;
+use berth_model::{Demand, EndpointId, Placement, PlacementSpec, Rejection, Victim};
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -21,6 +21,10 @@ const REFUSALS_MAX: u8 = 2;
 /// number of those refusals stays within [`FULL_EXPLANATIONS`].
 const EXPLAINED_HOSTS_MAX: usize = 16_384;
 const FULL_EXPLANATIONS: RangeInclusive<usize> = 4..=64;
+
+/// A dry run blocks its worker until it is decided. It is rejected once admission control has refused
+/// it this many items, on this many hosts in all.
+const FAILOVER_REFUSALS_MAX: (usize, u64) = (8, 16_384);
 
 /// A placement that was found and is counted in the placement index.
 struct FoundPlacement {
@@ -134,7 +138,7 @@ impl<R> PlacementWorker<R> {
     pub(super) fn decide_whole(&mut self, attempt: PlacementAttempt, builder_open: bool, now: Now) {
         let key = attempt.key;
         let Some(job) = self.jobs.get(key) else { return };
-        let (mode, gang) = (job.request.mode, job.request.gang);
+        let (mode, gang, items) = (job.request.mode, job.request.gang, job.request.items.len());
         if job.has_unknown_outcome && self.all_held(attempt) {
             return;
         }
@@ -142,6 +146,16 @@ impl<R> PlacementWorker<R> {
             return;
         }
         let (found, unplaced) = self.find_all(key);
+        let decided = found.len() + unplaced.len();
+        if gang.is_none() && decided < items {
+            self.drop_found(found);
+            let (what, value) = ("number of items".to_owned(), items.to_string());
+            let rule = format!(
+                "too many of them lack failover capacity; send at most the first {decided} at once"
+            );
+            return self
+                .fail(key, PlaceFailure::Rejected(Rejection::Invalid { what, value, rule }));
+        }
         match (mode, gang) {
             (PlaceMode::Decide, None) => self.answer_dry_run(key, found, &unplaced),
             (PlaceMode::Decide, Some(_)) if unplaced.is_empty() => {
@@ -178,17 +192,28 @@ impl<R> PlacementWorker<R> {
     }
 
     /// Finds placements for all items of a job, in order. For a gang, stops at the first item that
-    /// does not fit.
+    /// does not fit. Any other job stops at [`FAILOVER_REFUSALS_MAX`].
     fn find_all(&mut self, key: SlabKey) -> (Vec<FoundPlacement>, Vec<UnplacedItem>) {
         self.refresh();
         let (mut found, mut unplaced, mut earlier_victims) = (Vec::new(), Vec::new(), Vec::new());
         let (Some(job), Some(index)) = (self.jobs.get(key), &mut self.index) else {
             return (found, unplaced);
         };
+        // The kinds of item that admission control has refused since the last placement.
+        let (mut refused, mut costly_items, mut costly_hosts) = (BTreeSet::new(), 0, 0);
         for (item, request) in (0..).zip(&job.request.items) {
             self.counts.decided += 1;
+            if !refused.is_empty() && refused.contains(&class_of(job, request)) {
+                unplaced.push(UnplacedItem { item, found_before: found.len() });
+                continue;
+            }
+            if costly_items >= FAILOVER_REFUSALS_MAX.0 && costly_hosts >= FAILOVER_REFUSALS_MAX.1 {
+                break;
+            }
+            let before = index.failover_refusals();
             match find(index, request, job.spec(request.wish), item, &earlier_victims) {
                 Some(place) => {
+                    refused.clear();
                     earlier_victims.extend(&place.victims);
                     found.push(place);
                 }
@@ -196,6 +221,10 @@ impl<R> PlacementWorker<R> {
                     unplaced.push(UnplacedItem { item, found_before: found.len() });
                     if job.request.gang.is_some() {
                         break;
+                    }
+                    if let hosts @ 1.. = index.failover_refusals().saturating_sub(before) {
+                        refused.insert(class_of(job, request));
+                        (costly_items, costly_hosts) = (costly_items + 1, costly_hosts + hosts);
                     }
                 }
             }

@@ -473,6 +473,38 @@ fn lower_priority_reservation_is_preempted_if_policy_allows() {
 }
 
 #[test]
+fn dry_run_with_many_different_refusals_by_admission_control_is_rejected_early() {
+    let mut world = World::new(20, 1);
+    let mut policy = world.cell.fleet.cluster(CLUSTER).unwrap().policy.clone();
+    policy.admission = Admission::HostFailures { count: 1 };
+    world.cell.apply(CommandBody::SetPolicy { cluster: CLUSTER, policy }).unwrap();
+    let full = world.new_request(19, full_host());
+    world.submit(0, "full", full);
+    world.run();
+    assert_eq!(world.held(), 19);
+    let one = PlaceBatch { mode: PlaceMode::Decide, ..world.new_request(1, small()) };
+    let mut answer = |count: u32, is_distinct: bool| {
+        let spec_index = |n| if is_distinct { n } else { 0 };
+        let items =
+            (0..count).map(|n| PlaceItemRequest { wish: spec_index(n), ..one.items[0] }).collect();
+        let demand = |n: u32| Demand { memory: Bytes(small().memory.0 + u64::from(n)), ..small() };
+        let spec = |n| Arc::new(PlacementSpec { demand: demand(n), labels: Default::default() });
+        world.submit(
+            0,
+            "dry",
+            PlaceBatch { items, wishes: (0..count).map(spec).collect(), ..one.clone() },
+        );
+        world.run();
+        world.answer("dry").map(|it| it.items.iter().filter(|item| item.is_err()).count())
+    };
+    assert_eq!(answer(20, true), Ok(20));
+    assert_eq!(answer(20_000, false), Ok(20_000));
+    // Each item is refused on the one free host, and once more in the search for a preemption.
+    let Err(PlaceFailure::Rejected(rejection)) = answer(20_000, true) else { panic!("answered") };
+    assert!(rejection.to_string().ends_with("send at most the first 8192 at once"), "{rejection}");
+}
+
+#[test]
 fn concurrent_workers_preserve_failover_capacity() {
     let mut world = World::new(2, 2);
     let mut policy = world.cell.fleet.cluster(CLUSTER).unwrap().policy.clone();

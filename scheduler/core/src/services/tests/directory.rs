@@ -2,7 +2,9 @@
 
 use super::*;
 use crate::assignment::assignment_for;
-use crate::directory::{SentDirectory, SentServices, directory_for, hosts_concerned, services_for};
+use crate::directory::{
+    SentDirectory, SentServices, TableSessions, directory_for, hosts_concerned, services_for,
+};
 use berth_model::command::NewNetwork;
 use berth_model::mobility::{Cause, MigrationMode, MigrationReason, Move};
 use berth_model::network::{DEFAULT_NETWORK, Directory};
@@ -110,6 +112,7 @@ fn updates_for_concerned_hosts_add_up_to_the_full_directory() {
     driver.cell.host(4, HostFacts { cluster: "side".to_owned(), ..Cell::mobile_facts(4) });
     let mut switches = BTreeMap::<HostId, Switch>::new();
     let (mut seen, mut index) = (driver.cell.fleet.network_locations(), 0);
+    let mut tables = TableSessions::default();
     let mut check = |fleet: &Fleet| {
         if index == fleet.index() {
             return;
@@ -117,6 +120,10 @@ fn updates_for_concerned_hosts_add_up_to_the_full_directory() {
         let changed = fleet.hosts_changed_since(std::mem::replace(&mut index, fleet.index()));
         for host in changed.chain(hosts_concerned(fleet, &mut seen)) {
             switches.entry(host).or_default().sync(fleet, host);
+            // Host 3 misses most updates.
+            if host != host_id(3) || index.is_multiple_of(5) {
+                tables.check(fleet, host).unwrap();
+            }
         }
         for host in fleet.hosts() {
             assert_eq!(switches[&host.id].directory, full(fleet, host.id), "at {index}");
@@ -153,8 +160,10 @@ fn task_on_the_default_network_is_local_to_its_host_until_it_migrates() {
     let networks = vec![ServiceNetwork { network: network_id(2), aliases: Vec::new() }];
     let mut driver = driver.deploy(service_spec(2, Template { networks, ..template(1, "") }));
     let mut switches = [1, 2].map(|host| (host_id(host), None, Directory::default()));
+    let mut tables = TableSessions::default();
     let mut members = |fleet: &Fleet| {
         switches.each_mut().map(|(host, sent, directory)| {
+            tables.check(fleet, *host).unwrap();
             directory.update(directory_for(fleet, *host, sent).unwrap_or_default());
             let mut full = Directory::default();
             full.update(directory_for(fleet, *host, &mut None).unwrap());
@@ -204,4 +213,25 @@ fn old_tasks_keep_their_ports_and_names_until_the_last_has_stopped() {
         ],
         [1; 4]
     );
+}
+
+#[test]
+fn local_task_stays_in_the_tables_of_a_host_that_missed_its_failed_migration() {
+    let mut driver = Driver::new(2);
+    let bridge = NewNetwork { name: DEFAULT_NETWORK.to_owned(), ..new_network(2) };
+    driver.cell.create_network(bridge).unwrap();
+    let networks = vec![ServiceNetwork { network: network_id(2), aliases: Vec::new() }];
+    let mut driver = driver.deploy(service_spec(2, Template { networks, ..template(1, "") }));
+    let mut tables = TableSessions::default();
+    (1..=2).for_each(|host| tables.check(&driver.cell.fleet, host_id(host)).unwrap());
+    let task = driver.active().into_iter().find(|id| driver.host_of(*id) == host_id(1)).unwrap();
+    let moves = vec![Move { container: task, to: host_id(2), manner: MigrationMode::Live }];
+    let reason = MigrationReason::new(Cause::Operator, "");
+    driver.apply(CommandBody::Migrate { moves, reason }).unwrap();
+    tables.check(&driver.cell.fleet, host_id(2)).unwrap();
+    let number = driver.cell.fleet.migration_of(task).unwrap().number;
+    let reason = "the link broke".to_owned();
+    driver.cell.observe(1, berth_model::Fact::VmStayed { container: task, number, reason });
+    assert!(driver.cell.fleet.migration_of(task).is_none());
+    tables.check(&driver.cell.fleet, host_id(1)).unwrap();
 }

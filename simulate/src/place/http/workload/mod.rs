@@ -17,7 +17,7 @@ use super::client::{Client, parse, send};
 use super::servers::{Servers, wait_until};
 use crate::clock::{self, milliseconds};
 use crate::report::BenchReport;
-use crate::synthetic::{SyntheticCell, cluster_name};
+use crate::synthetic::{RACK, RACK_HOSTS, SyntheticCell, cluster_name};
 use berth_model::Permille;
 use berth_model::view::OverviewView;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -33,6 +33,8 @@ const LATENCIES: [&str; 2] = ["p50_ms", "p99_ms"];
 /// Maximum number of projects that are replaced, and the number of clients that replace them.
 const REPLACED_MAX: u32 = 200;
 const REPLACING_CLIENTS: usize = 32;
+/// Number of racks from which a cluster of this workload has room for the loss of one.
+const RACKS_MIN: u32 = 3;
 /// From this many hosts, the thread of the simulated nodes needs more than an equal share of two cores.
 const MANY_HOSTS: u32 = 2000;
 
@@ -41,7 +43,8 @@ pub struct WorkloadOptions {
     pub hosts: u32,
     pub vms: u32,
     pub clusters: u32,
-    /// With 0, one endpoint owns all container VMs, which have no network, volume or rule.
+    /// With 0, one endpoint owns all container VMs, which have no network, volume or rule, and the
+    /// benchmark leaves admission control and balancing off.
     pub tenants: u32,
     pub replicas: u32,
     /// Number of clients that fill the cell, each with one request in flight.
@@ -93,6 +96,9 @@ pub async fn run_bench(
 
 async fn steps(fleet: &mut Fleet, report: &mut BenchReport) -> Result<(), PlaceError> {
     let options = fleet.options;
+    if options.tenants > 0 {
+        fleet.switch_on_safeguards().await?;
+    }
     let observers = Observers::start(&fleet.servers)?;
     let mark = fleet.mark();
     fleet.fill().await?;
@@ -170,6 +176,26 @@ impl Fleet {
             }
         }
         Ok(fleet)
+    }
+
+    /// Has every cluster balance its load, and tolerate the loss of a rack. With few racks, it
+    /// tolerates the loss of a host.
+    async fn switch_on_safeguards(&self) -> Result<(), PlaceError> {
+        let domain = (self.options.hosts >= RACKS_MIN * RACK_HOSTS).then_some(RACK);
+        for (name, policy) in self.synthetic.clusters() {
+            let policy = json!({
+                "strategy": policy.strategy,
+                "cpu_overcommit_permille": policy.cpu_overcommit.0,
+                "admission": {"mode": "host-failures", "count": 1},
+                "failure_domain": domain,
+            });
+            send(self.api.request(Method::PUT, &format!("/v1/policies/{name}")).json(&policy))
+                .await?;
+            let request =
+                self.api.request(Method::PATCH, &format!("/v1/clusters/{name}/availability"));
+            send(request.json(&json!({"balancing": "automatic"}))).await?;
+        }
+        Ok(())
     }
 
     /// Creates the remaining container VMs, and waits until the cell reports all of them as running.

@@ -28,8 +28,11 @@ const DOCKER_READS: [&str; 8] = [
 pub async fn ask(fleet: &Fleet, report: &mut BenchReport) -> Result<(), PlaceError> {
     let post = |path, body: Value| fleet.api.request(Method::POST, path).json(&body);
     let size = json!({"demand": {"cpu_millis": 2000, "memory_bytes": 4_u64 << 30}});
-    let sizes =
-        (1..=BATCH).map(|cpu| json!({"demand": {"cpu_millis": cpu, "memory_bytes": 6 << 20}}));
+    // Under admission control, the batch must fit: each refusal would compute a restart plan for every host.
+    let cpu_max = if fleet.tenants.is_empty() { BATCH } else { 64 };
+    let demand =
+        |n| json!({"cpu_millis": 1 + n % cpu_max, "memory_bytes": (6 + n / cpu_max) << 20});
+    let sizes = (0..BATCH).map(|n| json!({"demand": demand(n)}));
     let batch = post("/v1/placements", json!({"batch": sizes.collect::<Vec<_>>()}));
     let (ms, body) = median(&batch).await?;
     report.figure("question", "distinct_batch_ms", ms, "ms");

@@ -83,7 +83,7 @@ pub fn has_moved_reservations(cell: &Cell, before: &Fleet, lost: &[HostId]) -> b
     before
         .reservations()
         .filter(|it| !lost.contains(&it.place.host))
-        .any(|old| cell.fleet.reservation(old.id).is_some_and(|it| it.place.host != old.place.host))
+        .any(|it| cell.reservation_moves.get(&it.id).is_some_and(|at| *at > before.index()))
 }
 
 pub fn drain(cell: &mut Cell) -> Result<(), Violation> {

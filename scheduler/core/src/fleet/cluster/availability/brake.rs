@@ -31,6 +31,14 @@ impl Fleet {
         self.availability.stored.brakes.len()
     }
 
+    /// Returns when the newest incident stops counting together with a further loss. Predictions use
+    /// the fleet's time, so it must advance then, even in an idle cell.
+    pub(in crate::fleet) fn brake_window_end(&self) -> Option<Timestamp> {
+        self.silences().next()?;
+        let end = Timestamp(self.incidents().next_back()?.began.0 + WINDOW_MS + 1);
+        (end > self.time).then_some(end)
+    }
+
     pub(in crate::fleet) fn release_brake(
         &mut self,
         at: ApplyContext,

@@ -298,6 +298,22 @@ fn circuit_breaker_counts_failures_within_a_minute_and_resets_when_host_returns(
 }
 
 #[test]
+fn idle_cell_stops_predicting_the_brake_a_minute_after_a_loss() {
+    let mut cell = Cell::guarded(3);
+    let would_brake = |cell: &Cell| {
+        let mut fleet = cell.fleet.clone();
+        let loss = command(ENDPOINT, CommandBody::HostSilent { host: host_id(2) });
+        fleet.apply(fleet.index() + 1, fleet.time(), loss).unwrap();
+        fleet.is_braked(CLUSTER)
+    };
+    cell.silence(1);
+    assert!(would_brake(&cell));
+    let wait = cell.fleet.next_expiry().expect("the end of the window").0 - cell.time;
+    advance_time(&mut cell, wait - 1);
+    assert_eq!((would_brake(&cell), cell.fleet.next_expiry()), (false, None));
+}
+
+#[test]
 fn only_operator_can_fence_host_while_ha_is_disarmed() {
     let mut cell = Cell::guarded(3);
     set_policy(&mut cell, AvailabilityPolicy { armed: false, ..Default::default() });

@@ -3,7 +3,7 @@
 use super::{AdmissionModel, ClusterTracker, MemberKey, MemberSpec, TrackedMember};
 use crate::fleet::Fleet;
 use berth_model::{Bytes, Host, MilliCpus, PlacementRefusal, Victim};
-use berth_scheduler_solvers::failover::{Failover, Handle, Shortfall, Slot};
+use berth_scheduler_solvers::failover::{Failover, Handle, Shortfall, Slot, Vm};
 use std::collections::BTreeSet;
 
 /// The key of a member that is added only for a check.
@@ -16,36 +16,83 @@ impl ClusterTracker {
         host: &Host,
         newcomer: &MemberSpec<'_>,
     ) -> Result<(), PlacementRefusal> {
-        self.try_member(fleet, host, newcomer).map_err(|shortfall| self.refusal(fleet, &shortfall))
+        let Some(slot) = self.slots.get(&host.id).copied() else { return Ok(()) };
+        let outcome = self.check_without_plans(slot, newcomer).and_then(|()| {
+            if newcomer.is_bound(fleet) {
+                return self.try_bound(fleet, host, newcomer);
+            }
+            let (handle, vm) = self.trial_vm(fleet, slot, newcomer);
+            self.model.planner().map_or(Ok(()), |it| it.would_not_worsen(handle, &vm, slot))
+        });
+        outcome.map_err(|shortfall| self.refusal(fleet, &shortfall))
     }
 
-    fn try_member(
+    /// Like [`Self::admit`], but finds no reason, which makes a refusal cheaper.
+    pub fn admits(&mut self, fleet: &Fleet, host: &Host, newcomer: &MemberSpec<'_>) -> bool {
+        let Some(slot) = self.slots.get(&host.id).copied() else { return true };
+        if self.check_without_plans(slot, newcomer).is_err() {
+            return false;
+        }
+        if newcomer.is_bound(fleet) {
+            return self.try_bound(fleet, host, newcomer).is_ok();
+        }
+        let (handle, vm) = self.trial_vm(fleet, slot, newcomer);
+        self.model.planner().is_none_or(|it| it.admits(handle, &vm, slot))
+    }
+
+    /// Like [`Self::admits`], but leaves the restart plans to [`Self::check_deferred`].
+    pub fn admits_deferred(&mut self, host: &Host, newcomer: &MemberSpec<'_>) -> bool {
+        if let Some(planner) = self.model.planner().filter(|_| self.before_deferral.is_none()) {
+            self.before_deferral = Some(planner.stranded());
+            planner.forget_plans();
+        }
+        let slot = self.slots.get(&host.id);
+        slot.is_none_or(|slot| self.check_without_plans(*slot, newcomer).is_ok())
+    }
+
+    /// Whether the members added since the first [`Self::admits_deferred`] strand no further member.
+    pub fn check_deferred(&mut self) -> bool {
+        self.model.planner().zip(self.before_deferral.as_ref()).is_none_or(|(planner, before)| {
+            let outcome = planner.is_no_worse(before);
+            planner.forget_plans();
+            outcome.is_ok()
+        })
+    }
+
+    pub fn end_deferral(&mut self) {
+        self.before_deferral = None;
+    }
+
+    fn check_without_plans(&self, slot: Slot, newcomer: &MemberSpec<'_>) -> Result<(), Shortfall> {
+        match &self.model {
+            AdmissionModel::Slots(policy) => policy.would_hold(newcomer.room()),
+            AdmissionModel::Dedicated(dedicated) => dedicated.admits(slot),
+            AdmissionModel::Failures(_) => Ok(()),
+        }
+    }
+
+    /// A bound member needs no restart target, but leaves less room for other restarts.
+    fn try_bound(
         &mut self,
         fleet: &Fleet,
         host: &Host,
         newcomer: &MemberSpec<'_>,
     ) -> Result<(), Shortfall> {
-        let Some(slot) = self.slots.get(&host.id).copied() else { return Ok(()) };
-        match &mut self.model {
-            AdmissionModel::Slots(policy) => return policy.would_hold(newcomer.room()),
-            AdmissionModel::Dedicated(dedicated) => dedicated.admits(slot)?,
-            AdmissionModel::Failures(_) => {}
-        }
-        if newcomer.is_bound(fleet) {
-            // It needs no restart target, but leaves less room for other restarts.
-            let before = self.model.planner().map(Failover::stranded).unwrap_or_default();
-            self.take(fleet, host, TRIAL, newcomer);
-            let outcome = self.model.planner().map_or(Ok(()), |it| it.is_no_worse(&before));
-            self.leave(TRIAL);
-            self.set_host(fleet, host);
-            return outcome;
-        }
+        let Some(before) = self.model.planner().map(Failover::stranded) else { return Ok(()) };
+        self.take(fleet, host, TRIAL, newcomer);
+        let outcome = self.model.planner().map_or(Ok(()), |it| it.is_no_worse(&before));
+        self.leave(TRIAL);
+        self.set_host(fleet, host);
+        outcome
+    }
+
+    /// Returns the planner's VM for `newcomer`, with the members that must be on the same host.
+    fn trial_vm(&mut self, fleet: &Fleet, slot: Slot, newcomer: &MemberSpec<'_>) -> (Handle, Vm) {
         let (vm, together) = self.vm(fleet, newcomer);
-        let (handle, vm) = match self.bundles.find(slot, together.as_ref()) {
+        match self.bundles.find(slot, together.as_ref()) {
             Some(handle) => (handle, self.bundle_with(handle, Some(&vm)).unwrap_or(vm)),
             None => (self.free.last().copied().unwrap_or(self.next), vm),
-        };
-        self.model.planner().map_or(Ok(()), |it| it.would_not_worsen(handle, &vm, slot))
+        }
     }
 
     /// Checks that there is capacity for every loss that the policy covers.

@@ -1,23 +1,13 @@
 //! Metrics of clusters, datastores, hosts, endpoints and services. Only the leader exports them.
 //!
-//! They are registered in a new registry for each scrape, so the series of a removed object cannot
-//! linger. None has a label for a container VM.
+//! They are created for each scrape, so the series of a removed object cannot linger. None has a label for a
+//! container VM.
 
-use prometheus::{GaugeVec, Opts, Registry, Result};
+mod gauges;
 
-/// A gauge with labels. Callers pass the label values in the order in which the metric's definition
-/// lists the label names.
-pub struct Gauges(GaugeVec);
+pub use gauges::Gauges;
 
-impl Gauges {
-    pub fn set(&self, labels: &[&str], value: f64) {
-        self.0.with_label_values(labels).set(value);
-    }
-
-    pub fn increment(&self, labels: &[&str]) {
-        self.0.with_label_values(labels).inc();
-    }
-}
+use prometheus::{Registry, Result};
 
 pub struct FleetMetrics {
     pub cluster_hosts: Gauges,
@@ -64,10 +54,26 @@ pub struct FleetMetrics {
 impl FleetMetrics {
     /// Creates and registers the metrics. Fails if they are already registered.
     pub fn register(registry: &Registry) -> Result<Self> {
-        let gauges = |name: &str, labels: &[&str], help: &str| {
-            let gauges = GaugeVec::new(Opts::new(name, help), labels)?;
-            crate::register(registry, gauges.clone()).map(|()| Gauges(gauges))
-        };
+        Self::with(|name, labels, help| Gauges::registered(registry, name, labels, help))
+    }
+
+    /// Lets `set` give the gauges their values, and returns them in the Prometheus text format. For a large
+    /// cell, this takes a fraction of the time that a registry does.
+    pub fn text(set: impl FnOnce(&Self)) -> Result<String> {
+        let mut families = std::collections::BTreeMap::new();
+        set(&Self::with(|name, labels, help| {
+            let (gauges, family) = Gauges::written(name, labels, help);
+            families.insert(name, family);
+            Ok(gauges)
+        })?);
+        let mut text = String::new();
+        families.values().for_each(|family| family.write(&mut text));
+        Ok(text)
+    }
+
+    fn with(
+        mut gauges: impl FnMut(&'static str, &[&'static str], &'static str) -> Result<Gauges>,
+    ) -> Result<Self> {
         Ok(Self {
             cluster_hosts: gauges(
                 "berth_cluster_hosts",
@@ -281,5 +287,24 @@ impl FleetMetrics {
                 "1 if an update or a rollback of the service is paused, otherwise 0.",
             )?,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_equals_that_of_a_registry() {
+        let set = |metrics: &FleetMetrics| {
+            metrics.host_condition.set(&["east", "h\"1\\\n", "connected"], 1.0);
+            metrics.host_cpu_capacity.set(&["east", "h2"], 0.0);
+            metrics.host_cpu_capacity.set(&["east", "h2"], 21.75);
+            metrics.host_cpu_capacity.set(&["east", "h1"], -(2.0_f64.powi(40)));
+            (0..2).for_each(|_| metrics.endpoint_down.increment(&["red", "frozen"]));
+        };
+        let registry = Registry::new();
+        set(&FleetMetrics::register(&registry).unwrap());
+        assert_eq!(FleetMetrics::text(set).unwrap(), crate::exposition::text(&registry).unwrap());
     }
 }
