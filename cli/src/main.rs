@@ -5,6 +5,7 @@
 
 mod daemon;
 mod doctor;
+mod grammar;
 mod help;
 mod project;
 mod setup;
@@ -12,7 +13,7 @@ mod verbs;
 
 use anyhow::Result;
 use berth_cli_base::logging::LogFormat;
-use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use clap::{Parser, Subcommand};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -72,7 +73,18 @@ enum Verb {
     Create(Box<verbs::container::create::Arguments>),
     Start(verbs::container::change::StartArguments),
     Stop(verbs::container::change::StopArguments),
+    /// Stop container VMs, and start them again.
+    #[command(long_about = None, after_help = "Examples:\n  berth restart web")]
+    Restart(verbs::container::change::StopArguments),
     Delete(verbs::container::change::DeleteArguments),
+    Image {
+        #[command(subcommand)]
+        verb: verbs::delete::ImageVerb,
+    },
+    EndpointNetwork {
+        #[command(subcommand)]
+        verb: verbs::delete::EndpointNetworkVerb,
+    },
     Migrate(verbs::mobility::Arguments),
     Unpin(verbs::container::change::UnpinArguments),
     Balance(verbs::mobility::balance::Arguments),
@@ -115,33 +127,27 @@ enum Verb {
     Backup(verbs::cell::backup::BackupArguments),
     Restore(verbs::cell::restore::RestoreArguments),
     Recover(verbs::cell::restore::RecoverArguments),
-    /// Accept or reopen a risk that `berth get risks` lists.
     Risk {
         #[command(subcommand)]
         verb: verbs::inspect::risks::Verb,
     },
-    /// Decide about objects that a restored cell leaves alone.
     Hold {
         #[command(subcommand)]
         verb: verbs::cell::hold::Verb,
     },
-    /// List and bring back the disks that failovers and restores replaced.
     ReplacedDisk {
         #[command(subcommand)]
         verb: verbs::volume::replaced::Verb,
     },
     Maintenance(verbs::cluster::operate::MaintenanceArguments),
-    /// Drain, shut down, fence and delete hosts.
     Host {
         #[command(subcommand)]
         verb: verbs::cluster::operate::HostVerb,
     },
-    /// Create, upgrade and delete clusters.
     Cluster {
         #[command(subcommand)]
         verb: verbs::cluster::operate::ClusterVerb,
     },
-    /// Add, drain, maintain and forget datastores.
     Datastore {
         #[command(subcommand)]
         verb: verbs::cluster::operate::DatastoreVerb,
@@ -167,17 +173,14 @@ enum Verb {
         #[command(subcommand)]
         verb: verbs::network::Verb,
     },
-    /// Manage the endpoints of tenants.
     Endpoint {
         #[command(subcommand)]
         verb: verbs::endpoint::Verb,
     },
-    /// List, add, remove and replace scheduler replicas.
     Replica {
         #[command(subcommand)]
         verb: verbs::cell::replica::Verb,
     },
-    /// Check configuration files or print examples.
     Config {
         #[command(subcommand)]
         verb: ConfigVerb,
@@ -267,12 +270,13 @@ enum ConfigVerb {
 }
 
 fn main() -> ExitCode {
-    let matches = help::grouped(Arguments::command()).get_matches();
-    let arguments = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    let grammar::Invocation { arguments, first_word } =
+        grammar::parse(std::env::args_os()).unwrap_or_else(|error| error.exit());
     // The HTTP client needs a process-wide crypto provider; berth's own TLS configs specify theirs
     // explicitly. This fails only if a provider is already installed.
     let _set = rustls::crypto::ring::default_provider().install_default();
-    match run(arguments) {
+    let checked = first_word.map_or(Ok(()), |it| verb(Ok(()), it.check()));
+    match checked.and_then(|()| run(arguments)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             berth_cli_base::progress::line(&format!("berth: {error:#}"));
@@ -360,6 +364,13 @@ fn run(arguments: Arguments) -> Result<()> {
         }
         Verb::Stop(arguments) => {
             verb(start_logging("warn"), verbs::container::change::stop(arguments))
+        }
+        Verb::Restart(arguments) => {
+            verb(start_logging("warn"), verbs::container::change::restart(arguments))
+        }
+        Verb::Image { verb: image } => verb(start_logging("warn"), verbs::delete::images(image)),
+        Verb::EndpointNetwork { verb: network } => {
+            verb(start_logging("warn"), verbs::delete::endpoint_networks(network))
         }
         Verb::Delete(arguments) => {
             verb(start_logging("warn"), verbs::container::change::delete(arguments))
@@ -464,8 +475,8 @@ fn run(arguments: Arguments) -> Result<()> {
         Verb::ShutdownHook { config, flush } => {
             verb(start_logging("warn"), setup::shutdown::run(&config, flush))
         }
-        Verb::Completions { shell } => setup::manual::completions(Arguments::command(), shell),
-        Verb::ManPages { directory } => setup::manual::man_pages(Arguments::command(), &directory),
+        Verb::Completions { shell } => setup::manual::completions(grammar::command(), shell),
+        Verb::ManPages { directory } => setup::manual::man_pages(grammar::command(), &directory),
         #[cfg(feature = "bench")]
         Verb::Bench { case } => verb(start_logging("warn"), verbs::bench::run(case)),
         #[cfg(feature = "bench")]

@@ -1,9 +1,9 @@
 //! Checks the command line against the manual: the generated reference, and the example commands in
 //! pages and help.
 
-use crate::Arguments;
-use crate::help::GROUPS;
-use clap::{Arg, Command, CommandFactory as _, Parser as _};
+use crate::grammar::{self, nouns};
+use crate::help::groups;
+use clap::{Arg, Command};
 use std::fmt::Write as _;
 use std::path::Path;
 
@@ -19,15 +19,15 @@ Every subcommand of `berth`. The sections after the table explain the syntax tha
 /// subcommand's own flag.
 #[test]
 fn clap_command_definitions_are_consistent() {
-    Arguments::command().debug_assert();
+    grammar::command().debug_assert();
 }
 
 #[test]
 fn cli_reference_is_current() {
-    let mut root = Arguments::command().disable_help_subcommand(true);
+    let mut root = grammar::command().disable_help_subcommand(true);
     root.build();
     let mut page = format!("{INTRODUCTION}\n| Task | Commands |\n|---|---|\n");
-    for (title, names) in GROUPS {
+    for (title, names) in groups() {
         let links: Vec<_> = names.iter().map(|name| format!("[{name}](#berth-{name})")).collect();
         writeln!(page, "| {title} | {} |", links.join(", ")).unwrap();
     }
@@ -41,9 +41,18 @@ fn cli_reference_is_current() {
     write!(page, "\n{}", include_str!("reference_introduction.md")).unwrap();
     write!(page, "\n## Global options\n{}", table(&global)).unwrap();
     write!(page, "\n## Connection options\n{}", table(&shared)).unwrap();
-    for name in GROUPS.iter().flat_map(|(_, names)| *names) {
+    for name in groups().flat_map(|(_, names)| names) {
         for command in with_descendants(root.find_subcommand(name).unwrap()) {
-            page += &section(command, &global, &shared);
+            let path = command.get_bin_name().unwrap().trim_start_matches("berth ");
+            let is_generated =
+                |it: &nouns::Noun| path.strip_prefix(it.name).and_then(|it| it.strip_prefix(' '));
+            let noun = nouns::named(name).and_then(|it| Some((it, is_generated(it)?)));
+            if noun.is_none_or(|(noun, verb)| grammar::synonym(noun, verb).is_none()) {
+                page += &section(command, &global, &shared);
+            }
+            if let Some(noun) = nouns::named(path) {
+                page += &synonyms(noun, command);
+            }
         }
     }
     expect_test::expect_file!["../../docs/reference/cli.md"].assert_eq(&page);
@@ -51,7 +60,7 @@ fn cli_reference_is_current() {
 
 #[test]
 fn example_commands_in_help_parse() {
-    let root = Arguments::command();
+    let root = grammar::command();
     let examples: Vec<_> = with_descendants(&root).into_iter().flat_map(examples).collect();
     assert!(examples.len() > 50, "{} examples", examples.len());
     assert_parse(examples.into_iter().map(|example| ("--help".to_owned(), example)));
@@ -80,7 +89,7 @@ fn assert_parse(commands: impl IntoIterator<Item = (String, String)>) {
             .split_whitespace()
             .take_while(|word| *word != ">")
             .map(|word| word.trim_matches(['\'', '"']));
-        let error = Arguments::try_parse_from(words).err().filter(clap::Error::use_stderr)?;
+        let error = grammar::parse(words).err().filter(clap::Error::use_stderr)?;
         Some(format!("{source}: {command}\n{error}"))
     };
     let failures: Vec<_> = commands.into_iter().filter_map(failure).collect();
@@ -137,6 +146,29 @@ fn section(command: &Command, global: &[&Arg], shared: &[&Arg]) -> String {
         write!(text, "\n```sh\n{}\n```\n", examples.join("\n")).unwrap();
     }
     text
+}
+
+/// Lists the verbs of a noun that are described under another command.
+fn synonyms(noun: &nouns::Noun, command: &Command) -> String {
+    let row = |verb: &Command| {
+        let words = grammar::synonym(noun, verb.get_name())?;
+        let is_reader = ["get", "describe"].contains(&words[0]);
+        let anchor =
+            words.iter().take(if is_reader { 1 } else { 3 }).filter(|it| !it.starts_with('-'));
+        let anchor = anchor.copied().collect::<Vec<_>>().join("-");
+        let filters = match (words[0], noun.filters) {
+            ("get", all @ [_, ..]) => format!(", with `{}`", all.join("`, `")),
+            _ => String::new(),
+        };
+        Some(format!(
+            "| `{}` | [`berth {}`](#berth-{anchor}){filters} |\n",
+            verb.get_name(),
+            words.join(" ")
+        ))
+    };
+    let rows: String =
+        command.get_subcommands().filter(|it| !it.is_hide_set()).filter_map(row).collect();
+    if rows.is_empty() { rows } else { format!("\n| Verb | Same as |\n|---|---|\n{rows}") }
 }
 
 fn table(arguments: &[&Arg]) -> String {

@@ -1,4 +1,4 @@
-//! `berth run`, `get`, `describe` and `events` on a cell with the simulated hypervisor.
+//! `berth run`, `events` and the verbs of the nouns, on a cell with the simulated hypervisor.
 
 use berth_tests::cell::Cell;
 use berth_tests::claims::{Claims, claim, independently};
@@ -21,6 +21,9 @@ fn cli_runs_containers_and_filters_lists_and_events() {
     independently(|| check_events(&cell));
     independently(|| check_run_settings(&cell));
     independently(|| check_apply(&cell));
+    independently(|| check_nouns(&cell));
+    independently(|| check_several_objects(&cell));
+    independently(|| check_cluster_settings(&cell));
     independently(|| check_run_outlasts_failures(&cell));
 }
 
@@ -62,6 +65,94 @@ fn check_lists(cell: &Cell) {
     let refused = run(cell, "get images --host h1");
     assert_eq!(refused.code, Some(1), "{refused:?}");
     assert!(refused.stderr.contains("--host does not apply to images"), "{refused:?}");
+}
+
+fn check_nouns(cell: &Cell) {
+    claim("every kind that `get` accepts is listed alike with the noun first");
+    let help = run(cell, "get nothing").stderr;
+    let kinds = help
+        .split_once("[possible values: ")
+        .and_then(|it| it.1.split_once(']'))
+        .expect("the kinds")
+        .0;
+    let kinds: Vec<&str> = kinds.split(", ").filter(|it| *it != "tasks").collect();
+    assert!(kinds.len() > 25, "{help}");
+    for kind in kinds {
+        let header = |line: String| {
+            let text = berth(cell, &line);
+            Vec::from_iter(
+                text.lines().next().expect("a header").split_whitespace().map(str::to_owned),
+            )
+        };
+        assert_eq!(header(format!("get {kind}")), header(format!("{kind} list")), "{kind}");
+    }
+    assert!(berth(cell, "describe replica 1").contains("role:"));
+    assert!(run(cell, "replica show 7").stderr.contains("there is no replica `7`"));
+
+    claim("lists take the selectors of rules");
+    berth(cell, "host label h1 --set tier=gold");
+    berth(cell, "host label h2 --set tier=silver");
+    assert_eq!(names(cell, "host list -l tier=gold,silver"), ["h1", "h2"]);
+    assert_eq!(names(cell, "host list -l tier!=gold --limit 1"), ["h2"]);
+    assert_eq!(names(cell, "host list -l cluster=default,!tier"), ["h3"]);
+    assert!(run(cell, "host list -l tier=~gold").stderr.contains("is not a selector"));
+}
+
+fn check_several_objects(cell: &Cell) {
+    claim("a command continues after a missing object, and fails");
+    for name in ["one", "two", "volume"] {
+        berth(
+            cell,
+            &format!(
+                "container run -d --name {name} -l set=x -m 64m -v {name}:/data busybox forever"
+            ),
+        );
+    }
+    assert_eq!(names(cell, "vm list -l set=x,y"), ["one", "two", "volume"]);
+    let stopped = run(cell, "stop one absent two");
+    assert!(stopped.code == Some(1) && stopped.stderr.contains("1 of 3 failed"), "{stopped:?}");
+    assert_eq!(names(cell, "vm list -l set=x --state exited"), ["one", "two"]);
+    assert_eq!(names(cell, "container restart two one"), ["one", "two"]);
+    for line in ["delete svc one -f", "delete -fo json endpoint one"] {
+        assert!(run(cell, line).stderr.contains("nothing was deleted"), "{line}");
+    }
+    assert_eq!(berth(cell, "delete one two --force"), "one deleted\ntwo deleted");
+
+    claim("`delete KIND NAME` deletes nothing while a container VM has the kind's name");
+    let refused = run(cell, "delete volume one");
+    assert!(refused.stderr.contains("both a kind and the name of a container VM"), "{refused:?}");
+    assert_eq!(names(cell, "volume get one two"), ["one", "two"]);
+    assert!(run(cell, "volume delete volume").stderr.contains("was not deleted"));
+    berth(cell, "delete volume --force");
+    berth(cell, "delete volume one default/two volume");
+    assert_eq!(run(cell, "volume show one").code, Some(1));
+}
+
+fn check_cluster_settings(cell: &Cell) {
+    claim("`cluster set` changes settings of every group, and accepts what `cluster show` prints");
+    let settings = || {
+        let text = berth(cell, "cluster show default");
+        let lines = text
+            .split_once("Settings:\n")
+            .expect("the settings")
+            .1
+            .lines()
+            .take_while(|it| !it.is_empty());
+        Vec::from_iter(
+            lines.map(|it| format!("--{}", it.split_whitespace().collect::<Vec<_>>().join("="))),
+        )
+    };
+    let before = settings();
+    let flags = [
+        "--memory-reserve=12.5%",
+        "--move-back=true",
+        "--space-threshold=70%",
+        "--fail-over-to=none",
+    ];
+    berth(cell, &format!("cluster set default {}", flags.join(" ")));
+    assert_eq!(Vec::from_iter(settings().into_iter().filter(|it| !before.contains(it))), flags);
+    berth(cell, &format!("cluster set default {}", before.join(" ")));
+    assert_eq!(settings(), before);
 }
 
 fn check_events(cell: &Cell) {

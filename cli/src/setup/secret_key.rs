@@ -41,6 +41,8 @@ pub fn run(Verb::New { file, layout }: Verb) -> Result<()> {
     };
     let fingerprint = secret_keys::prepend_key(&path)
         .with_context(|| format!("cannot write {}", path.display()))?;
-    progress::line("give every scheduler this key, and back it up apart from the cell's backups");
+    progress::line(
+        "give this file to every scheduler, or to every node of the backup store that it encrypts, and keep a copy apart from the backups",
+    );
     output::line(&format!("key {fingerprint} is now first in {}", path.display()))
 }

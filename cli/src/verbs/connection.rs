@@ -40,6 +40,12 @@ pub struct Connection {
 }
 
 impl Connection {
+    /// Returns the connection of a command line without flags.
+    pub fn from_environment() -> Result<Connection> {
+        let command = <Self as clap::Args>::augment_args(clap::Command::new("berth"));
+        Ok(clap::FromArgMatches::from_arg_matches(&command.try_get_matches_from(["berth"])?)?)
+    }
+
     pub fn client(&self) -> Result<Client> {
         if !self.api.is_empty()
             && (self.ca.is_some() || !self.api.iter().all(|it| it.starts_with("https:")))

@@ -14,6 +14,14 @@ pub async fn find(client: &Client) -> Result<String> {
     choose(endpoints.into_iter().map(|endpoint| endpoint.name).collect())
 }
 
+/// Returns the endpoint of `--endpoint`, or else the result of [`find`].
+pub async fn or_default(client: &Client, named: Option<String>) -> Result<String> {
+    match named {
+        Some(name) => Ok(name),
+        None => find(client).await,
+    }
+}
+
 fn choose(mut names: Vec<String>) -> Result<String> {
     names.retain(|name| name != SYSTEM_ENDPOINT);
     names.sort();

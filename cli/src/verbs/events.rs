@@ -107,7 +107,7 @@ async fn object_id(client: &Client, arguments: &Arguments, object: &str) -> Resu
         let problem = error.downcast_ref::<ClientError>().and_then(ClientError::problem);
         problem.is_some_and(|problem| problem.status == 404)
     };
-    match get::object(client, kind, &name).await {
+    match get::object(client, kind, Some(&name), None).await {
         Ok(found) => Ok(found["id"].as_str().unwrap_or(object).to_owned()),
         Err(error) if is_unknown(&error) => Ok(object.to_owned()),
         Err(error) => Err(error),

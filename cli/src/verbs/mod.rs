@@ -10,6 +10,7 @@ pub mod cluster;
 pub mod connection;
 pub mod container;
 mod default_endpoint;
+pub mod delete;
 pub mod drain;
 pub mod endpoint;
 pub mod events;
@@ -27,6 +28,7 @@ pub mod secret;
 pub mod selector;
 pub mod service;
 pub mod settings;
+mod several;
 #[cfg(feature = "bench")]
 pub mod simulate;
 pub mod volume;

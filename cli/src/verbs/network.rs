@@ -1,10 +1,9 @@
 //! `berth network`: manages the container networks of an endpoint.
 
 use super::connection::Connection;
+use super::get;
 use super::rejection::with_host_reasons;
-use super::{get, output};
 use anyhow::{Context, Result};
-use berth_cli_base::pages;
 use berth_client::WriteOptions;
 use berth_client::view::ContainerNetworkRequest;
 use berth_model::network::KeptAddresses;
@@ -23,24 +22,11 @@ pub enum Verb {
         berth network set lan --endpoint default --uplink lan --subnet 10.7.0.0/24 --gateway \
         10.7.0.1")]
     Set(Box<NetworkArguments>),
-    /// List an endpoint's container networks.
-    List {
-        /// Endpoint that owns the network.
-        #[arg(long)]
-        endpoint: String,
-        #[command(flatten)]
-        connection: Connection,
-    },
-    /// Delete a container network that has no container VMs.
-    Delete {
-        /// Name of the network.
-        name: String,
-        /// Endpoint that owns the network.
-        #[arg(long)]
-        endpoint: String,
-        #[command(flatten)]
-        connection: Connection,
-    },
+    /// Delete container networks that have no container VMs.
+    ///
+    /// A host's network is removed in the host's configuration.
+    #[command(mut_arg("endpoint", |it| it.required(true).help("Endpoint that owns them")))]
+    Delete(super::delete::Owned),
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -152,19 +138,12 @@ pub async fn run(verb: Verb) -> Result<()> {
                 .with_context(|| format!("network `{name}` was not created"))?;
             get::print(&get::CONTAINER_NETWORKS, &view, arguments.connection.output)
         }
-        Verb::List { endpoint, connection } => {
-            let client = connection.client()?;
-            let networks =
-                pages::all(async |query| client.container_networks(&endpoint, &query).await)
-                    .await?;
-            get::print_all(&get::CONTAINER_NETWORKS, networks, connection.output)
-        }
-        Verb::Delete { name, endpoint, connection } => {
-            with_host_reasons(
-                connection.client()?.delete_container_network(&endpoint, &name, &OPTIONS).await,
-            )
-            .with_context(|| format!("network `{name}` was not deleted"))?;
-            output::line(&format!("{name} deleted"))
+        Verb::Delete(owned) => {
+            owned
+                .delete("container network", async |client, endpoint, name| {
+                    client.delete_container_network(endpoint, name, &OPTIONS).await
+                })
+                .await
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use super::connection::Connection;
 use super::output::Format;
-use super::{default_endpoint, get, output};
+use super::{default_endpoint, get, output, several};
 use anyhow::{Context, Result, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -36,11 +36,12 @@ pub enum Verb {
         #[command(flatten)]
         connection: Connection,
     },
-    /// Delete a secret or a config that is not in use.
+    /// Delete secrets or configs that are not in use.
     Delete {
-        /// Name, ENDPOINT/NAME or ID of the secret or config.
-        name: String,
-        /// Delete a config.
+        /// Their names, ENDPOINT/NAME or IDs.
+        #[arg(required = true)]
+        names: Vec<String>,
+        /// Delete configs.
         #[arg(long)]
         config: bool,
         #[command(flatten)]
@@ -65,19 +66,22 @@ pub async fn run(verb: Verb) -> Result<()> {
             let client = connection.client()?;
             let mut request = SecretRequest::default();
             (request.name, request.data_base64) = (name.clone(), STANDARD.encode(data));
-            request.endpoint = match endpoint {
-                Some(endpoint) => Some(endpoint),
-                None => Some(default_endpoint::find(&client).await?),
-            };
+            request.endpoint = Some(default_endpoint::or_default(&client, endpoint).await?);
             let view = client.create_secret(kind(config), &request, &OPTIONS).await;
             let view = view.with_context(|| format!("`{name}` was not created"))?;
             let columns = if config { get::CONFIGS } else { get::SECRETS };
             get::print(&columns, &view, connection.output)
         }
-        Verb::Delete { name, config, connection } => {
-            let deleted = connection.client()?.delete_secret(kind(config), &name, &OPTIONS).await;
-            deleted.with_context(|| format!("`{name}` was not deleted"))?;
-            output::line(&format!("{name} deleted"))
+        Verb::Delete { names, config, connection } => {
+            let client = connection.client()?;
+            let one = async |name: &str| {
+                client
+                    .delete_secret(kind(config), name, &OPTIONS)
+                    .await
+                    .with_context(|| format!("`{name}` was not deleted"))?;
+                output::line(&format!("{name} deleted"))
+            };
+            several::each(&names, one).await
         }
         Verb::Rotate { connection } => {
             let view = connection.client()?.rotate_secrets().await?;

@@ -12,7 +12,7 @@ use berth_client::view::TermView;
 
 /// The selector terms parsed from one command-line argument.
 #[derive(Clone, Debug)]
-pub struct Terms(Vec<TermView>);
+pub struct Terms(pub Vec<TermView>);
 
 /// Returns the name or ID of the host, if host selectors name exactly one host.
 pub fn single_host(selectors: &[String]) -> Option<&str> {

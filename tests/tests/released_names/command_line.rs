@@ -47,8 +47,9 @@ fn is_accepted((command, name): &Item) -> bool {
         return help(&format!("{command} {name}")).is_some();
     }
     let Some(text) = help(command) else { return false };
-    if name.starts_with('$') {
-        return names(&text).contains(name);
+    let is_shown = names(&text).contains(name);
+    if is_shown || name.starts_with('$') {
+        return is_shown;
     }
     let word = name.split_once(">=").map_or(name.as_str(), |(_, value)| value);
     let arguments: Vec<&str> = command.split(' ').skip(1).chain([word, "--help"]).collect();

@@ -88,12 +88,17 @@ fn default_name(directory: &str) -> String {
     name.trim_start_matches(['-', '_']).to_owned()
 }
 
-/// Whether a project has volumes that are named after it.
+/// Whether a project has volumes that are named after it, and that have been used. A failed `up` can leave unused ones.
 fn has_volumes(project: &str) -> Result<bool> {
     let own = in_pod::labelled("/volumes", &format!("{COMPOSE_PROJECT_LABEL}={project}"))?;
-    let mut names = own.iter().filter_map(|it| it["Name"].as_str());
-    Ok(names.any(|it| it.starts_with(&format!("{project}_")))
-        || in_pod::projects()?.contains(project))
+    let names = own.iter().filter_map(|it| it["Name"].as_str());
+    for name in names.filter(|it| it.starts_with(&format!("{project}_"))) {
+        let volume = docker::get(None, &format!("/volumes/{name}"), &[])?;
+        if volume["Status"]["berth"]["state"] == "ready" || volume["UsageData"].is_object() {
+            return Ok(true);
+        }
+    }
+    Ok(in_pod::projects()?.contains(project))
 }
 
 /// Returns the names and directories under which the project has run since it last ran here.

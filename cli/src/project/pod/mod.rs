@@ -51,13 +51,13 @@ pub enum Verb {
         #[arg(value_parser = parse_name)]
         name: String,
     },
-    /// Remove a pod's container and Docker context.
-    #[command(after_help = "Examples:\n  berth pod rm shop --volume")]
+    /// Remove the containers and Docker contexts of pods.
+    #[command(after_help = "Examples:\n  berth pod delete shop --volume")]
     Rm {
-        /// Name of the pod.
-        #[arg(value_parser = parse_name)]
-        name: String,
-        /// Also remove its volume, with all its images, containers and volumes.
+        /// Names of the pods.
+        #[arg(value_parser = parse_name, required = true)]
+        names: Vec<String>,
+        /// Also remove each pod's volume, with all its images, containers and volumes.
         #[arg(long)]
         volume: bool,
     },
@@ -99,16 +99,16 @@ pub fn run(verb: Verb) -> Result<()> {
             docker::exec(relay::Relay::start(&name)?.docker().args(arguments))
         }
         Verb::Relay { name } => relay::serve(&name),
-        Verb::Rm { name, volume } => {
-            remove(&name)?;
+        Verb::Rm { names, volume } => names.iter().try_for_each(|name| {
+            remove(name)?;
             match volume {
-                true => drop(docker::run(["volume", "rm", &engine::volume_of(&name)])?),
+                true => drop(docker::run(["volume", "rm", &engine::volume_of(name)])?),
                 false => progress::line(&format!(
                     "volume {name}-data is kept for the next pod of this name"
                 )),
             }
             output::line(name.as_str())
-        }
+        }),
     }
 }
 

@@ -1,11 +1,13 @@
 //! `berth token`: manages API tokens and join tokens.
 
 use crate::verbs::connection::Connection;
+use crate::verbs::get::Columns;
 use crate::verbs::output::{self, Format};
 use crate::verbs::rejection::with_host_reasons;
+use crate::verbs::several;
 use anyhow::{Context, Result, bail, ensure};
+use berth_cli_base::units;
 use berth_cli_base::units::parse_positive_seconds;
-use berth_cli_base::{pages, units};
 use berth_client::view::{GrantView, TokenRequest, TokenView};
 use berth_model::auth::credentials::{CREATOR_LABEL, HOLDER_LABEL};
 use berth_model::{Access, HostId};
@@ -21,16 +23,11 @@ pub enum Verb {
         berth token create new-hosts --join node --uses 10\n  \
         berth token create scheduler-4 --join scheduler --replica 4")]
     Create(Create),
-    /// List tokens, without their secrets.
-    List {
-        #[command(flatten)]
-        connection: Connection,
-    },
-    /// Revoke a token on all schedulers.
+    /// Revoke tokens on all schedulers.
     Revoke {
-        /// Name or ID of the token.
-        #[arg(value_name = "TOKEN")]
-        name: String,
+        /// Names or IDs of the tokens.
+        #[arg(value_name = "TOKEN", required = true)]
+        names: Vec<String>,
         #[command(flatten)]
         connection: Connection,
     },
@@ -153,25 +150,23 @@ pub async fn run(verb: Verb) -> Result<()> {
                 format @ (Format::Json | Format::Yaml) => output::structured(format, &created),
             }
         }
-        Verb::List { connection } => {
+        Verb::Revoke { names, connection } => {
             let client = connection.client()?;
-            let mut tokens = pages::all(async |query| client.tokens(&query).await).await?;
-            tokens.sort_by(|a, b| a.name.cmp(&b.name));
-            match connection.output {
-                Format::Table => {
-                    let header = ["name", "role", "scope", "expires", "id", "holder", "creator"];
-                    output::table(&header, tokens.iter().map(row).collect())
-                }
-                format @ (Format::Json | Format::Yaml) => output::structured(format, &tokens),
-            }
-        }
-        Verb::Revoke { name, connection } => {
-            with_host_reasons(connection.client()?.revoke_token(&name).await)
-                .with_context(|| format!("`{name}` was not revoked"))?;
-            output::line(&format!("{name} revoked"))
+            let one = async |name: &str| {
+                with_host_reasons(client.revoke_token(name).await)
+                    .with_context(|| format!("`{name}` was not revoked"))?;
+                output::line(&format!("{name} revoked"))
+            };
+            several::each(&names, one).await
         }
     }
 }
+
+pub const TOKENS: Columns<TokenView> = Columns {
+    header: &["name", "role", "scope", "expires", "id", "holder", "creator"],
+    row,
+    name: |token| &token.name,
+};
 
 fn row(token: &TokenView) -> Vec<String> {
     let grant = match &token.grant {

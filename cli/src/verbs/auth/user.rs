@@ -1,80 +1,64 @@
-//! `berth user`: lists credentials by holder, and removes a holder.
+//! `berth user`: removes the holder of credentials.
 
 use crate::verbs::connection::Connection;
+use crate::verbs::get::{self, Columns};
 use crate::verbs::output::{self, Format};
+use crate::verbs::several;
 use anyhow::{Context, Result};
 use berth_cli_base::units;
 use berth_client::view::CredentialView;
 
-/// List and remove the holders of certificates and tokens.
+/// Show and remove the holders of certificates and tokens.
+///
+/// `berth user list` shows the valid certificates and tokens. A certificate from `berth ca issue` or from an
+/// earlier release appears at its first use.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Verb {
-    /// List the valid certificates and tokens.
-    ///
-    /// A certificate from `berth ca issue` or from an earlier release appears at its first use.
-    List {
-        #[command(flatten)]
-        connection: Connection,
-    },
-    /// Revoke all certificates and tokens of a user.
-    #[command(after_help = "Examples:\n  berth user remove alice")]
+    /// Revoke all certificates and tokens of users.
+    #[command(after_help = "Examples:\n  berth user delete alice")]
     Remove {
-        /// Name of the holder.
-        name: String,
+        /// Names of the holders.
+        #[arg(required = true)]
+        names: Vec<String>,
         #[command(flatten)]
         connection: Connection,
     },
 }
 
-pub async fn run(verb: Verb) -> Result<()> {
-    match verb {
-        Verb::List { connection } => {
-            let all = connection.client()?.credentials().await?.items;
-            if connection.output == Format::Table {
-                table(&all)
-            } else {
-                output::structured(connection.output, &all)
-            }
-        }
-        Verb::Remove { name, connection } => {
-            let removed = connection
-                .client()?
-                .remove_user(&name)
-                .await
-                .context("the user was not removed")?;
-            if connection.output != Format::Table {
-                return output::structured(connection.output, &removed);
-            }
-            output::line("Revoked:")?;
-            table(&removed.revoked)?;
-            if !removed.to_review.is_empty() {
-                output::line(&format!(
-                    "\nStill valid. If {name} has a copy, use `berth token revoke` or `berth ca revoke`:"
-                ))?;
-                table(&removed.to_review)?;
-            }
-            Ok(())
-        }
-    }
-}
-
-fn table(all: &[CredentialView]) -> Result<()> {
-    let row = |it: CredentialView| {
-        let role = it.role.map(|it| it.name().to_owned()).unwrap_or_default();
-        let expires = it.expires_at_ms.map_or("never".to_owned(), units::time);
+pub const CREDENTIALS: Columns<CredentialView> = Columns {
+    header: &["holder", "kind", "name", "role", "scope", "creator", "created", "expires"],
+    row: |it| {
         vec![
-            it.holder.unwrap_or_default(),
-            it.kind,
-            it.name,
-            role,
-            it.endpoint,
-            it.creator.unwrap_or_default(),
+            it.holder.clone().unwrap_or_default(),
+            it.kind.clone(),
+            it.name.clone(),
+            it.role.map(|it| it.name().to_owned()).unwrap_or_default(),
+            it.endpoint.clone(),
+            it.creator.clone().unwrap_or_default(),
             units::time(it.created_at_ms),
-            expires,
+            it.expires_at_ms.map_or("never".to_owned(), units::time),
         ]
+    },
+    name: |_| "",
+};
+
+pub async fn run(Verb::Remove { names, connection }: Verb) -> Result<()> {
+    let client = connection.client()?;
+    let one = async |name: &str| {
+        let removed = client.remove_user(name).await;
+        let removed = removed.with_context(|| format!("user `{name}` was not removed"))?;
+        if connection.output != Format::Table {
+            return output::structured(connection.output, &removed);
+        }
+        output::line("Revoked:")?;
+        get::print_all(&CREDENTIALS, removed.revoked, Format::Table)?;
+        if !removed.to_review.is_empty() {
+            output::line(&format!(
+                "\nStill valid. If {name} has a copy, use `berth token revoke` or `berth ca revoke`:"
+            ))?;
+            get::print_all(&CREDENTIALS, removed.to_review, Format::Table)?;
+        }
+        Ok(())
     };
-    output::table(
-        &["holder", "kind", "name", "role", "scope", "creator", "created", "expires"],
-        all.iter().cloned().map(row).collect(),
-    )
+    several::each(&names, one).await
 }

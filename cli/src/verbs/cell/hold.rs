@@ -1,10 +1,11 @@
 //! `berth hold`: the decisions that remain after a restore of the cell.
 
 use crate::verbs::connection::Connection;
+use crate::verbs::get::{self, Columns};
 use crate::verbs::output::{self, Format};
 use anyhow::Result;
 use berth_client::WriteOptions;
-use berth_client::view::HoldRelease;
+use berth_client::view::{HoldRelease, HoldView};
 
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Verb {
@@ -34,6 +35,12 @@ pub enum Verb {
     },
 }
 
+pub const HOLDS: Columns<HoldView> = Columns {
+    header: &["hold", "reason", "decision"],
+    row: |it| vec![it.id.clone(), it.reason.clone(), it.summary.clone()],
+    name: |_| "",
+};
+
 pub async fn run(verb: Verb) -> Result<()> {
     match verb {
         Verb::List { connection } => {
@@ -41,8 +48,7 @@ pub async fn run(verb: Verb) -> Result<()> {
             if connection.output != Format::Table {
                 return output::structured(connection.output, &view);
             }
-            let rows = view.items.into_iter().map(|it| vec![it.id, it.reason, it.summary]);
-            output::table(&["hold", "reason", "decision"], rows.collect())
+            get::print_all(&HOLDS, view.items, Format::Table)
         }
         Verb::Release { ids, all, datastore, connection } => {
             let (client, request) = (connection.client()?, HoldRelease { ids, all, datastore });

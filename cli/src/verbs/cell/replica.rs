@@ -2,6 +2,7 @@
 //! the procedures.
 
 use crate::verbs::connection::Connection;
+use crate::verbs::get::{self, Columns};
 use crate::verbs::output::{self, Format};
 use crate::verbs::rejection::with_host_reasons;
 use anyhow::{Context, Result};
@@ -88,17 +89,18 @@ impl NewReplica {
     }
 }
 
+pub async fn list(client: &Client) -> Result<ReplicasView> {
+    let replicas = client.replicas().await.context("cannot list the replicas")?;
+    anyhow::ensure!(
+        !replicas.items.is_empty(),
+        "this scheduler is not a replica yet; ask another with --api"
+    );
+    Ok(replicas)
+}
+
 pub async fn run(verb: Verb) -> Result<()> {
     match verb {
-        Verb::List { connection } => {
-            let replicas = connection.client()?.replicas().await;
-            let replicas = replicas.context("cannot list the replicas")?;
-            anyhow::ensure!(
-                !replicas.items.is_empty(),
-                "this scheduler is not a replica yet; ask another with --api"
-            );
-            print(&replicas, connection.output)
-        }
+        Verb::List { connection } => print(&list(&connection.client()?).await?, connection.output),
         Verb::Add { new, how } => {
             let request = new.request();
             let send_request = async |client: &Client, options: &WriteOptions| {
@@ -184,13 +186,16 @@ fn progress_message(replicas: &ReplicasView) -> String {
 
 fn print(replicas: &ReplicasView, format: Format) -> Result<()> {
     match format {
-        Format::Table => output::table(
-            &["replica", "role", "address", "running", "behind", "replaces"],
-            replicas.items.iter().map(row).collect(),
-        ),
+        Format::Table => get::print_all(&REPLICAS, replicas.items.clone(), format),
         Format::Json | Format::Yaml => output::structured(format, replicas),
     }
 }
+
+pub const REPLICAS: Columns<MemberView> = Columns {
+    header: &["replica", "role", "address", "running", "behind", "replaces"],
+    row,
+    name: |_| "",
+};
 
 fn row(member: &MemberView) -> Vec<String> {
     let number = |number: Option<u64>| number.map_or("-".to_owned(), |number| number.to_string());

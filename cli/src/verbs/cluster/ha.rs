@@ -44,6 +44,14 @@ pub struct Cluster {
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct Set {
+    #[command(flatten)]
+    flags: HaFlags,
+    #[command(flatten)]
+    of: Cluster,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, clap::Args)]
+pub struct HaFlags {
     /// Duration of a host's datastore lease in seconds, 5 to 600 (default 10).
     #[arg(long, value_name = "SECONDS", value_parser = berth_cli_base::units::parse_seconds::<u32>)]
     lease_seconds: Option<u32>,
@@ -106,15 +114,13 @@ pub struct Set {
     /// Maximum balancing migrations per container VM per hour, 1 to 60 (default 2).
     #[arg(long, value_name = "COUNT")]
     balancing_moves_per_hour: Option<u32>,
-    #[command(flatten)]
-    of: Cluster,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 struct Addresses(Vec<String>);
 
 /// Bandwidth limit in bytes per second, or `None` for unlimited.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 struct Bandwidth(Option<u64>);
 
 const NONE: &str = "none";
@@ -131,10 +137,10 @@ fn parse_bandwidth(text: &str) -> Result<Bandwidth, String> {
     (text != UNLIMITED).then(|| parse_bytes(text)).transpose().map(Bandwidth)
 }
 
-impl Set {
-    fn patch(&self) -> AvailabilityPatch {
+impl HaFlags {
+    pub fn patch(&self, armed: Option<bool>) -> AvailabilityPatch {
         AvailabilityPatch {
-            armed: None,
+            armed,
             lease_seconds: self.lease_seconds,
             unheard_seconds: self.unheard_seconds,
             isolation: self.isolation,
@@ -168,7 +174,7 @@ pub async fn run(verb: Verb) -> Result<()> {
     let (client, options) = (connection.client()?, &WriteOptions::NONE);
     let response = match &verb {
         Verb::Show(_) => return show(&client.availability(cluster).await?, connection.output),
-        Verb::Set(set) => client.patch_availability(cluster, &set.patch(), options).await,
+        Verb::Set(set) => client.patch_availability(cluster, &set.flags.patch(None), options).await,
         Verb::Arm(_) => client.set_armed(cluster, true, options).await,
         Verb::Disarm(_) => client.set_armed(cluster, false, options).await,
         Verb::ReleaseBrake(_) => client.release_brake(cluster, options).await,
@@ -188,15 +194,29 @@ fn show(view: &AvailabilityView, format: Format) -> Result<()> {
 /// Builds the table rows for a cluster's HA policy. Each setting is labelled with the name of its
 /// command-line flag.
 fn rows(view: &AvailabilityView) -> Vec<Vec<String>> {
-    let policy = &view.policy;
-    let list = |all: &[String]| if all.is_empty() { NONE.to_owned() } else { all.join(",") };
     let since = |at_ms| format!("since {}", units::time(at_ms));
-    let bandwidth = policy.migration_bandwidth_bytes.map_or(UNLIMITED.to_owned(), units::bytes);
-    let rows = [
+    let state = [
         ("cluster", view.cluster.clone()),
-        ("armed", if policy.armed { "yes" } else { "no" }.to_owned()),
+        ("armed", if view.policy.armed { "yes" } else { "no" }.to_owned()),
         ("braked", view.braked_since_ms.map_or("no".to_owned(), since)),
         ("silent hosts", list(&view.silent_hosts)),
+    ];
+    state
+        .into_iter()
+        .chain(flags_of(view))
+        .map(|(what, value)| vec![what.to_owned(), value])
+        .collect()
+}
+
+fn list(all: &[String]) -> String {
+    if all.is_empty() { NONE.to_owned() } else { all.join(",") }
+}
+
+/// Returns the flags that would set the HA policy, without their dashes.
+pub fn flags_of(view: &AvailabilityView) -> Vec<(&'static str, String)> {
+    let policy = &view.policy;
+    let bandwidth = policy.migration_bandwidth_bytes.map_or(UNLIMITED.to_owned(), units::bytes);
+    vec![
         ("lease-seconds", policy.lease_seconds.to_string()),
         ("unheard-seconds", policy.unheard_seconds.to_string()),
         ("isolation", word(&policy.isolation)),
@@ -215,8 +235,7 @@ fn rows(view: &AvailabilityView) -> Vec<Vec<String>> {
         ("balancing-threshold", policy.balancing_threshold.to_string()),
         ("balancing-hold-seconds", policy.balancing_hold_seconds.to_string()),
         ("balancing-moves-per-hour", policy.balancing_moves_per_hour.to_string()),
-    ];
-    rows.into_iter().map(|(what, value)| vec![what.to_owned(), value]).collect()
+    ]
 }
 
 #[cfg(test)]
@@ -234,7 +253,7 @@ mod tests {
     fn patch(flags: &str) -> Result<Value, String> {
         let words = ["set", "main"].into_iter().chain(flags.split_whitespace());
         let line = Line::try_parse_from(words).map_err(|error| error.to_string())?;
-        Ok(serde_json::to_value(line.set.patch()).unwrap())
+        Ok(serde_json::to_value(line.set.flags.patch(None)).unwrap())
     }
 
     #[test]

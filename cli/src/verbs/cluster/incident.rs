@@ -2,6 +2,7 @@
 //! that a host is powered off.
 
 use crate::verbs::connection::Connection;
+use crate::verbs::get::{self, Columns};
 use crate::verbs::output::{self, Format};
 use crate::verbs::rejection::with_host_reasons;
 use anyhow::{Context, Result, bail};
@@ -66,20 +67,7 @@ pub async fn run(verb: Verb) -> Result<()> {
             let state = open.then(|| "open".to_owned());
             let query = ListQuery { host, cluster, state, ..ListQuery::default() };
             let all = pages::all_of(query, async |query| client.incidents(&query).await).await?;
-            if connection.output != Format::Table {
-                return output::structured(connection.output, &all);
-            }
-            let header = [
-                "number",
-                "host",
-                "cluster",
-                "started",
-                "diagnosis",
-                "state",
-                "restarted",
-                "remaining",
-            ];
-            output::table(&header, all.iter().map(row).collect())
+            get::print_all(&INCIDENTS, all, connection.output)
         }
         Verb::Show { number, connection } => {
             show(&connection.client()?.incident(number).await?, connection.output)
@@ -103,6 +91,21 @@ pub async fn fence(arguments: FenceArguments) -> Result<()> {
     )
 }
 
+pub const INCIDENTS: Columns<IncidentView> = Columns {
+    header: &[
+        "number",
+        "host",
+        "cluster",
+        "started",
+        "diagnosis",
+        "state",
+        "restarted",
+        "remaining",
+    ],
+    row,
+    name: |_| "",
+};
+
 fn row(incident: &IncidentView) -> Vec<String> {
     let restarted = incident.casualties.iter().filter(|one| one.restarted_at_ms.is_some());
     vec![
@@ -121,7 +124,7 @@ fn state(incident: &IncidentView) -> &'static str {
     if incident.open { "open" } else { "closed" }
 }
 
-fn show(incident: &IncidentView, format: Format) -> Result<()> {
+pub fn show(incident: &IncidentView, format: Format) -> Result<()> {
     match format {
         Format::Table => output::text(&incident_report(incident)),
         Format::Json | Format::Yaml => output::structured(format, incident),

@@ -4,3 +4,4 @@ pub mod ha;
 pub mod incident;
 pub mod operate;
 pub mod policy;
+pub mod settings;

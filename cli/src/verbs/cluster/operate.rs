@@ -5,7 +5,7 @@ use crate::verbs::connection::Connection;
 use crate::verbs::placement::demand::parse_label;
 use crate::verbs::rejection::with_host_reasons;
 use crate::verbs::volume::recover;
-use crate::verbs::{drain, get, mobility, output, selector};
+use crate::verbs::{drain, get, mobility, output, selector, several};
 use anyhow::{Context, Result};
 use berth_client::view::PreviewRequest;
 use berth_local_cell::power;
@@ -99,10 +99,11 @@ pub enum HostVerb {
     Kill(power::PowerArguments),
     /// Start a host again after `berth host kill`.
     Revive(power::PowerArguments),
-    /// Delete an unresponsive host that has nothing placed on it.
+    /// Delete unresponsive hosts that have nothing placed on them.
     Delete {
-        /// Name or ID of the host.
-        host: String,
+        /// Names or IDs of the hosts.
+        #[arg(required = true)]
+        hosts: Vec<String>,
         #[command(flatten)]
         connection: Connection,
     },
@@ -122,7 +123,7 @@ pub enum HostVerb {
 pub enum ClusterVerb {
     /// Create a cluster.
     ///
-    /// Use `berth policy set` to change its policy.
+    /// Use `berth cluster set` to change its settings.
     #[command(after_help = "Examples:\n  \
         berth cluster create edge")]
     Create {
@@ -131,6 +132,7 @@ pub enum ClusterVerb {
         #[command(flatten)]
         connection: Connection,
     },
+    Set(Box<super::settings::Set>),
     /// Move all running container VMs to other clusters, and stop new placements in this one.
     ///
     /// Stopped containers, volumes and images move too, unless other clusters reach them. The cluster
@@ -175,10 +177,11 @@ berth cluster failover east --none")]
         #[command(subcommand)]
         verb: mobility::rolling::Verb,
     },
-    /// Delete a cluster that has no hosts.
+    /// Delete clusters that have no hosts.
     Delete {
-        /// Name or ID of the cluster.
-        cluster: String,
+        /// Names or IDs of the clusters.
+        #[arg(required = true)]
+        clusters: Vec<String>,
         #[command(flatten)]
         connection: Connection,
     },
@@ -201,13 +204,21 @@ pub enum DatastoreVerb {
         connection: Connection,
     },
     Drain(drain::Arguments),
-    Recover(recover::Arguments),
-    /// Remove a datastore that is permanently gone.
-    ///
-    /// No host may reach the datastore, and nothing may be placed on it.
-    Forget {
+    /// Return a datastore to service after a drain or maintenance.
+    Undrain {
         /// Name or ID of the datastore.
         datastore: String,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    Recover(recover::Arguments),
+    /// Remove datastores that are permanently gone.
+    ///
+    /// No host may reach them, and nothing may be placed on them. No file is deleted.
+    Forget {
+        /// Names or IDs of the datastores.
+        #[arg(required = true)]
+        datastores: Vec<String>,
         #[command(flatten)]
         connection: Connection,
     },
@@ -272,10 +283,14 @@ pub async fn host(verb: HostVerb) -> Result<()> {
             power::revive(&arguments).await?;
             output::line(&format!("{} is running", arguments.host))
         }
-        HostVerb::Delete { host, connection } => {
-            with_host_reasons(connection.client()?.delete_host(&host, &OPTIONS).await)
-                .with_context(|| format!("`{host}` was not deleted"))?;
-            output::line(&format!("{host} deleted"))
+        HostVerb::Delete { hosts, connection } => {
+            let client = connection.client()?;
+            let one = async |name: &str| {
+                with_host_reasons(client.delete_host(name, &OPTIONS).await)
+                    .with_context(|| format!("`{name}` was not deleted"))?;
+                output::line(&format!("{name} deleted"))
+            };
+            several::each(&hosts, one).await
         }
         HostVerb::Rejoin(arguments) => crate::verbs::cell::rejoin::run(arguments).await,
         HostVerb::GiveUp { host, connection } => {
@@ -295,6 +310,7 @@ pub async fn cluster(verb: ClusterVerb) -> Result<()> {
             let view = with_host_reasons(response).context("the cluster was not created")?;
             get::print(&get::CLUSTERS, &view, connection.output)
         }
+        ClusterVerb::Set(set) => super::settings::set(*set).await,
         ClusterVerb::Drain(arguments) => mobility::cluster_drain::drain(arguments).await,
         ClusterVerb::Undrain { cluster, connection } => {
             with_host_reasons(connection.client()?.undrain_cluster(&cluster, &OPTIONS).await)
@@ -313,10 +329,14 @@ pub async fn cluster(verb: ClusterVerb) -> Result<()> {
         ClusterVerb::Balancing(settings) => mobility::cell_plan::configure(settings).await,
         ClusterVerb::Rolling { verb } => mobility::rolling::run(verb).await,
         ClusterVerb::UpgradeHosts(arguments) => mobility::upgrade::run(arguments).await,
-        ClusterVerb::Delete { cluster, connection } => {
-            with_host_reasons(connection.client()?.delete_cluster(&cluster, &OPTIONS).await)
-                .with_context(|| format!("`{cluster}` was not deleted"))?;
-            output::line(&format!("{cluster} deleted"))
+        ClusterVerb::Delete { clusters, connection } => {
+            let client = connection.client()?;
+            let one = async |name: &str| {
+                with_host_reasons(client.delete_cluster(name, &OPTIONS).await)
+                    .with_context(|| format!("`{name}` was not deleted"))?;
+                output::line(&format!("{name} deleted"))
+            };
+            several::each(&clusters, one).await
         }
     }
 }
@@ -324,13 +344,18 @@ pub async fn cluster(verb: ClusterVerb) -> Result<()> {
 pub async fn datastore(verb: DatastoreVerb) -> Result<()> {
     let (datastore, off, connection) = match verb {
         DatastoreVerb::Maintenance { datastore, off, connection } => (datastore, off, connection),
+        DatastoreVerb::Undrain { datastore, connection } => (datastore, true, connection),
         DatastoreVerb::Add(arguments) => return crate::setup::datastore::run(arguments).await,
         DatastoreVerb::Recover(arguments) => return recover::run(arguments).await,
         DatastoreVerb::Drain(arguments) => return drain::run(arguments).await,
-        DatastoreVerb::Forget { datastore, connection } => {
-            with_host_reasons(connection.client()?.forget_datastore(&datastore, &OPTIONS).await)
-                .with_context(|| format!("`{datastore}` was not forgotten"))?;
-            return output::line(&format!("{datastore} forgotten"));
+        DatastoreVerb::Forget { datastores, connection } => {
+            let client = connection.client()?;
+            let one = async |name: &str| {
+                with_host_reasons(client.forget_datastore(name, &OPTIONS).await)
+                    .with_context(|| format!("`{name}` was not forgotten"))?;
+                output::line(&format!("{name} forgotten"))
+            };
+            return several::each(&datastores, one).await;
         }
     };
     let change = DatastoreChange { maintenance: !off };

@@ -7,9 +7,11 @@ use crate::verbs::connection::Connection;
 use crate::verbs::get;
 use crate::verbs::rejection::with_host_reasons;
 use anyhow::{Context, Result};
-use berth_cli_base::units::{parse_bytes, parse_cpus};
-use berth_client::WriteOptions;
-use berth_client::view::{AdmissionView, PolicyOptions, PolicyRequest, PolicyView, PortHosts};
+use berth_cli_base::units::{self, parse_bytes, parse_cpus};
+use berth_client::view::{
+    AdmissionView, ClusterPolicyView, PolicyOptions, PolicyRequest, PolicyView, PortHosts,
+};
+use berth_client::{Client, WriteOptions};
 use berth_model::Strategy;
 
 /// Change a cluster's placement policy.
@@ -32,6 +34,14 @@ pub enum Verb {
 pub struct Set {
     /// Name or ID of the cluster.
     cluster: String,
+    #[command(flatten)]
+    flags: PolicyFlags,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, clap::Args)]
+pub struct PolicyFlags {
     /// Placement strategy, which chooses among the hosts that fit.
     #[arg(long, value_enum)]
     strategy: Option<StrategyName>,
@@ -44,14 +54,14 @@ pub struct Set {
     /// Disk overcommit ratio, 1 to 20.
     #[arg(long, value_name = "RATIO", value_parser = parse_cpus)]
     disk_overcommit: Option<u64>,
-    /// Share of each host's CPU that is never allocated, in thousandths, 0 to 900.
-    #[arg(long, value_name = "PERMILLE")]
+    /// Share of each host's CPU that is never allocated, up to 90%. A plain number is in thousandths.
+    #[arg(long, value_name = "SHARE", value_parser = parse_share)]
     cpu_reserve: Option<u32>,
-    /// Share of each host's memory that is never allocated, in thousandths, 0 to 900.
-    #[arg(long, value_name = "PERMILLE")]
+    /// Share of each host's memory that is never allocated, up to 90%. A plain number is in thousandths.
+    #[arg(long, value_name = "SHARE", value_parser = parse_share)]
     memory_reserve: Option<u32>,
-    /// Share of each datastore that is never allocated, in thousandths, 0 to 900.
-    #[arg(long, value_name = "PERMILLE")]
+    /// Share of each datastore that is never allocated, up to 90%. A plain number is in thousandths.
+    #[arg(long, value_name = "SHARE", value_parser = parse_share)]
     disk_reserve: Option<u32>,
     /// Keep failover capacity for this many host failures, 1 or 2. 0 disables admission control.
     #[arg(long, value_name = "HOSTS", group = "admission")]
@@ -59,8 +69,8 @@ pub struct Set {
     /// Keep failover capacity for the loss of any one fault domain at this level, such as rack.
     #[arg(long, value_name = "LEVEL", group = "admission")]
     tolerate_domain: Option<String>,
-    /// Keep these shares of the cluster's CPU and memory as failover capacity, in thousandths, such
-    /// as 250,250.
+    /// Keep these shares of the cluster's CPU and memory as failover capacity, such as 25%,25%.
+    /// Plain numbers are thousandths.
     #[arg(long, value_name = "CPU,MEMORY", value_parser = parse_shares, group = "admission")]
     keep: Option<(u32, u32)>,
     /// Keep these hosts empty until another host fails (comma-separated).
@@ -87,8 +97,6 @@ pub struct Set {
     /// Hosts that serve published ports.
     #[arg(long, value_enum, value_name = "HOSTS")]
     published_ports: Option<PortHostsName>,
-    #[command(flatten)]
-    connection: Connection,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -128,7 +136,24 @@ impl From<PortHostsName> for PortHosts {
     }
 }
 
-impl Set {
+impl PolicyFlags {
+    pub async fn apply(&self, client: &Client, cluster: &str) -> Result<ClusterPolicyView> {
+        let current = client.policy(cluster).await?;
+        let options = WriteOptions {
+            if_match: Some(current.meta.modified.clone()),
+            ..WriteOptions::default()
+        };
+        let mut request = PolicyOptions::default();
+        // Older schedulers do not know `failure_domain`, so send it only if it may change.
+        let has_domain = self.tolerate_domain.is_some() || current.policy.failure_domain.is_some();
+        request.failure_domain =
+            (has_domain && self.admission()?.is_some()).then(|| self.tolerate_domain.clone());
+        request.policy = self.apply_to(current.policy)?;
+        let view = with_host_reasons(client.set_policy_with(cluster, &request, &options).await)?;
+        crate::verbs::warnings::of_policy(client, &view.cluster).await;
+        Ok(view)
+    }
+
     /// Applies the given flags to the current policy and returns the complete new policy.
     fn apply_to(&self, current: PolicyView) -> Result<PolicyRequest> {
         let permille = |requested: Option<u64>, current: u32| -> Result<u32> {
@@ -189,31 +214,66 @@ impl Set {
     }
 }
 
-/// Parses `CPU,MEMORY`: the fractions of the cluster's CPU and memory to keep free for failover, in
-/// thousandths.
+/// Parses a share into thousandths: `12.5%` or `125`.
+fn parse_share(text: &str) -> Result<u32, String> {
+    let permille =
+        match text.trim().strip_suffix('%').map(|it| it.split_once('.').unwrap_or((it, "0"))) {
+            Some((whole, tenth)) if tenth.len() == 1 => format!("{whole}{tenth}").parse().ok(),
+            Some(_) => None,
+            None => text.trim().parse().ok(),
+        };
+    permille.ok_or_else(|| format!("`{text}` is not a share; write 25% or 12.5%"))
+}
+
+/// Parses `CPU,MEMORY`: the shares of the cluster's CPU and memory to keep free for failover.
 fn parse_shares(text: &str) -> Result<(u32, u32), String> {
     let shares = text
         .split_once(',')
-        .and_then(|(cpu, memory)| Some((cpu.trim().parse().ok()?, memory.trim().parse().ok()?)));
-    shares.ok_or_else(|| format!("`{text}` is not two shares; write them as 250,250"))
+        .and_then(|(cpu, memory)| parse_share(cpu).ok().zip(parse_share(memory).ok()));
+    shares.ok_or_else(|| format!("`{text}` is not two shares; write them as 25%,25%"))
 }
 
-pub async fn run(verb: Verb) -> Result<()> {
-    let Verb::Set(set) = verb;
-    let client = set.connection.client()?;
-    let current = client.policy(&set.cluster).await?;
-    let options =
-        WriteOptions { if_match: Some(current.meta.modified.clone()), ..WriteOptions::default() };
-    let mut request = PolicyOptions::default();
-    // Older schedulers do not know `failure_domain`, so send it only if it may change.
-    let has_domain = set.tolerate_domain.is_some() || current.policy.failure_domain.is_some();
-    request.failure_domain =
-        (has_domain && set.admission()?.is_some()).then(|| set.tolerate_domain.clone());
-    request.policy = set.apply_to(current.policy)?;
-    let response = client.set_policy_with(&set.cluster, &request, &options).await;
-    let view = with_host_reasons(response)
-        .with_context(|| format!("the policy of `{}` was not changed", set.cluster))?;
-    crate::verbs::warnings::of_policy(&client, &view.cluster).await;
+/// Returns the flags that would set `policy`, without their dashes.
+pub fn flags_of(policy: &PolicyView) -> Vec<(&'static str, String)> {
+    let ratio = |permille: u32| (f64::from(permille) / 1000.0).to_string();
+    let share = |permille: u32| format!("{}%", f64::from(permille) / 10.0);
+    let admission = match (&policy.failure_domain, &policy.admission) {
+        (Some(level), _) => vec![("tolerate-domain", level.clone())],
+        (None, AdmissionView::Off) => vec![("tolerate", "0".to_owned())],
+        (None, AdmissionView::HostFailures { count }) => vec![("tolerate", count.to_string())],
+        (None, AdmissionView::Percentage { cpu_permille, memory_permille }) => {
+            vec![("keep", format!("{},{}", share(*cpu_permille), share(*memory_permille)))]
+        }
+        (None, AdmissionView::FailoverHosts { hosts }) => vec![("failover-hosts", hosts.join(","))],
+        (None, AdmissionView::Slots { cpu_millis, memory_bytes, failures }) => vec![
+            ("slot-cpus", units::cpus(*cpu_millis)),
+            ("slot-memory", units::bytes(*memory_bytes)),
+            ("slot-failures", failures.to_string()),
+        ],
+    };
+    let published_ports = match policy.published_ports {
+        PortHosts::EveryHost => "every-host",
+        PortHosts::WhereItRuns => "where-it-runs",
+    };
+    let mut flags = vec![
+        ("strategy", format!("{:?}", policy.strategy).to_lowercase()),
+        ("cpu-overcommit", ratio(policy.cpu_overcommit_permille)),
+        ("memory-overcommit", ratio(policy.memory_overcommit_permille)),
+        ("disk-overcommit", ratio(policy.disk_overcommit_permille)),
+        ("cpu-reserve", share(policy.cpu_reserve_permille)),
+        ("memory-reserve", share(policy.memory_reserve_permille)),
+        ("disk-reserve", share(policy.disk_reserve_permille)),
+        ("preemption", policy.preemption.to_string()),
+        ("cpu-model", policy.cpu_model.clone()),
+        ("published-ports", published_ports.to_owned()),
+    ];
+    flags.extend(admission);
+    flags
+}
+
+pub async fn run(Verb::Set(set): Verb) -> Result<()> {
+    let view = set.flags.apply(&set.connection.client()?, &set.cluster).await;
+    let view = view.with_context(|| format!("the policy of `{}` was not changed", set.cluster))?;
     get::print(&get::POLICIES, &view, set.connection.output)
 }
 
@@ -231,7 +291,7 @@ mod tests {
     fn admission(flags: &str) -> Result<Option<AdmissionView>, clap::Error> {
         let words = ["policy", "set", "main"].into_iter().chain(flags.split_whitespace());
         let Verb::Set(set) = Line::try_parse_from(words)?.verb;
-        Ok(set.admission().unwrap())
+        Ok(set.flags.admission().unwrap())
     }
 
     #[test]

@@ -58,7 +58,7 @@ pub enum Verb {
         #[command(flatten)]
         connection: Connection,
     },
-    /// Delete an endpoint.
+    /// Delete endpoints.
     ///
     /// Without --force, the endpoint must own no objects. If a forced deletion is interrupted, run
     /// the command again.
@@ -111,8 +111,9 @@ pub struct Set {
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct Delete {
-    /// Name or ID of the endpoint.
-    endpoint: String,
+    /// Names or IDs of the endpoints.
+    #[arg(required = true)]
+    endpoints: Vec<String>,
     /// Revoke the endpoint's credentials, and remove its containers, images, networks, rules and
     /// reservations. The disks of its volumes are kept for `berth volume adopt`.
     #[arg(long)]
@@ -137,7 +138,10 @@ pub async fn run(verb: Verb) -> Result<()> {
             let view = client.endpoint(&endpoint).await?;
             handover.issue(&client, &view, &format!("admin-{}", clock::wall().0)).await
         }
-        Verb::Delete(arguments) => delete(arguments).await,
+        Verb::Delete(arguments) => {
+            super::several::each(&arguments.endpoints, async |name| delete(name, &arguments).await)
+                .await
+        }
     }
 }
 
@@ -269,15 +273,15 @@ async fn set_policy(
     Ok(view)
 }
 
-async fn delete(Delete { endpoint, force, volumes, timeout, connection }: Delete) -> Result<()> {
+async fn delete(endpoint: &str, arguments: &Delete) -> Result<()> {
+    let Delete { force, volumes, timeout, ref connection, .. } = *arguments;
     let client = connection.client()?;
     let failed = || format!("`{endpoint}` was not deleted");
     if !force {
-        with_host_reasons(client.delete_endpoint(&endpoint, &OPTIONS).await)
-            .with_context(failed)?;
+        with_host_reasons(client.delete_endpoint(endpoint, &OPTIONS).await).with_context(failed)?;
         return output::line(&format!("{endpoint} deleted"));
     }
-    let id = with_host_reasons(client.endpoint(&endpoint).await).with_context(failed)?.id;
+    let id = with_host_reasons(client.endpoint(endpoint).await).with_context(failed)?.id;
     let deadline = clock::now() + Duration::from_secs(timeout.into());
     while let Some(remaining) =
         with_host_reasons(client.purge_endpoint(&id, volumes).await).with_context(failed)?

@@ -1,44 +1,39 @@
 //! The flags of `berth get` that filter and limit a list, and the order of lists.
 
 use super::Kind;
+use super::labels::{self, LabelSelector};
+use crate::grammar::nouns;
 use anyhow::{Result, bail};
 use berth_client::{ListOptions, ListQuery};
-use clap::ValueEnum as _;
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct Filters {
-    /// List only objects with this label, as `name` or `name=value` (repeatable).
-    #[arg(long = "label", short = 'l', value_name = "LABEL")]
-    labels: Vec<String>,
-    /// List only objects of this endpoint. Applies to container VMs, pods, migrations, placements,
-    /// rules, volumes, images, services, secrets, configs and endpoint networks.
+    /// List only objects that match this selector, such as app=web,api or tier!=test (repeatable).
+    #[arg(long = "label", short = 'l', value_name = "SELECTOR", value_parser = labels::parse)]
+    labels: Vec<LabelSelector>,
+    /// List only objects of this endpoint.
     #[arg(long)]
     pub endpoint: Option<String>,
-    /// List only objects in this cluster. Applies to container VMs, pods, hosts, migrations and
-    /// placements.
+    /// List only objects in this cluster.
     #[arg(long)]
     cluster: Option<String>,
-    /// List only objects on these hosts, such as h1,h2 or rack=r1. Applies to container VMs,
-    /// pods, datastores, networks, migrations and placements.
+    /// List only objects on these hosts, such as h1,h2 or rack=r1.
     #[arg(long)]
     host: Option<String>,
     /// The selectors of a list of hosts.
     #[arg(skip)]
     pub hosts: Vec<String>,
-    /// List only objects that use this datastore. Applies to container VMs, pods, hosts and
-    /// volumes.
+    /// List only objects that use this datastore.
     #[arg(long)]
     datastore: Option<String>,
-    /// List only objects in this state. Applies to container VMs and pods (such as running or
-    /// exited), hosts (connected or silent) and migrations (open or ended).
+    /// List only objects in this state, such as running or exited for a container VM, connected or
+    /// silent for a host, and open or ended for a migration.
     #[arg(long)]
     state: Option<String>,
     /// List only hosts in this condition, such as maintenance or suspect.
     #[arg(long)]
     condition: Option<String>,
-    /// List only objects whose name contains this text, ignoring case. Applies to container VMs,
-    /// pods, clusters, hosts, datastores, endpoints, volumes, services, secrets, configs and
-    /// endpoint networks.
+    /// List only objects whose name contains this text, ignoring case.
     #[arg(long, value_name = "TEXT")]
     search: Option<String>,
     /// List at most this many objects: the first by name if --search applies to the kind, and
@@ -50,8 +45,7 @@ pub struct Filters {
 impl Filters {
     /// Refuses the flags that do not apply to `kind`, or to a single object.
     pub fn check(&self, kind: Kind, is_single_object: bool) -> Result<()> {
-        // The endpoint is a part of an endpoint network's address, not a filter.
-        let filters_by_endpoint = self.endpoint.is_some() && kind != Kind::EndpointNetworks;
+        let filters_by_endpoint = self.endpoint.is_some() && !kind.is_addressed_by_endpoint();
         let flags = [
             ("--label", !self.labels.is_empty()),
             ("--endpoint", filters_by_endpoint),
@@ -63,27 +57,28 @@ impl Filters {
             ("--search", self.search.is_some()),
             ("--limit", self.limit.is_some()),
         ];
-        let supported = [own_filters(kind), &["--label", "--limit"][..]].concat();
+        let nouns::Noun { plural: name, filters: supported, .. } = nouns::of(kind);
         for (flag, _) in flags.into_iter().filter(|(_, is_set)| *is_set) {
-            if kind == Kind::Risks {
-                bail!("{flag} does not apply to risks; filter the output of --output json");
+            if supported.is_empty() {
+                bail!("{flag} does not apply to {name}; filter the output of --output json");
             }
             if is_single_object {
                 bail!("{flag} applies to lists; omit it for a single object");
             }
             if !supported.contains(&flag) {
-                let name = kind.to_possible_value().map(|value| value.get_name().to_owned());
-                let name = name.unwrap_or_default();
                 bail!("{flag} does not apply to {name}; use {}", supported.join(", "));
             }
         }
         Ok(())
     }
 
-    pub fn query(&self, kind: Kind, stale: bool) -> (ListQuery, ListOptions) {
+    /// Also returns the selectors that the API does not evaluate.
+    pub fn query(&self, kind: Kind, stale: bool) -> (ListQuery, ListOptions, Vec<&LabelSelector>) {
+        let (plain, others): (Vec<_>, _) =
+            self.labels.iter().partition(|it| it.is_plain() && kind != Kind::Hosts);
         let query = ListQuery {
-            labels: self.labels.clone(),
-            endpoint: self.endpoint.clone().filter(|_| kind != Kind::EndpointNetworks),
+            labels: plain.iter().map(|it| it.text.clone()).collect(),
+            endpoint: self.endpoint.clone().filter(|_| !kind.is_addressed_by_endpoint()),
             cluster: self.cluster.clone(),
             host: self.host.clone(),
             state: self.state.clone(),
@@ -96,28 +91,8 @@ impl Filters {
         options.condition.clone_from(&self.condition);
         options.search.clone_from(&self.search);
         options.hosts.clone_from(&self.hosts);
-        options.by_name = self.limit.is_some() && own_filters(kind).contains(&"--search");
-        (query, options)
-    }
-}
-
-/// Returns the filters of the kind's list operation, except the filters of every list.
-fn own_filters(kind: Kind) -> &'static [&'static str] {
-    match kind {
-        Kind::Cell | Kind::Policies | Kind::Tasks | Kind::Risks => &[],
-        Kind::Clusters | Kind::Endpoints => &["--search"],
-        Kind::Hosts => &["--cluster", "--datastore", "--state", "--condition", "--search"],
-        Kind::Datastores => &["--host", "--search"],
-        Kind::Networks => &["--host"],
-        Kind::EndpointNetworks => &["--endpoint", "--search"],
-        Kind::Services | Kind::Secrets | Kind::Configs => &["--endpoint", "--search"],
-        Kind::Images | Kind::Rules => &["--endpoint"],
-        Kind::ContainerVms | Kind::Pods => {
-            &["--endpoint", "--cluster", "--host", "--datastore", "--state", "--search"]
-        }
-        Kind::Migrations => &["--endpoint", "--cluster", "--host", "--state"],
-        Kind::Placements => &["--endpoint", "--cluster", "--host"],
-        Kind::Volumes => &["--endpoint", "--datastore", "--search"],
+        options.by_name = self.limit.is_some() && nouns::of(kind).filters.contains(&"--search");
+        (query, options, others)
     }
 }
 

@@ -1,9 +1,12 @@
 //! `berth describe`: one object in full, with its recent events.
 
+use crate::grammar::nouns;
+use crate::verbs::cluster::incident;
+use crate::verbs::cluster::settings::Settings;
 use crate::verbs::connection::Connection;
-use crate::verbs::events;
 use crate::verbs::get::{self, Kind};
 use crate::verbs::output::{self, Format};
+use crate::verbs::{events, several};
 use anyhow::{Result, ensure};
 use berth_cli_base::units;
 use berth_client::view::{ContainerVmOptions, MountKind, MountRequest, NicView};
@@ -19,32 +22,71 @@ const ITEMS_MAX: usize = 20;
 const LEADING_FIELDS: [&str; 7] =
     ["name", "id", "endpoint", "state", "condition", "cluster", "host"];
 
-/// Show an object in detail, with its recent events.
+/// Show objects in detail, with their recent events.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
     berth describe host h1\n  \
-    berth describe container-vm web")]
+    berth describe container web db")]
 pub struct Arguments {
     /// Kind of object.
     #[arg(value_enum)]
     kind: Kind,
-    /// Name, ID or ID prefix of the object.
-    name: String,
+    /// Names, IDs or ID prefixes of the objects. The cell has none.
+    #[arg(value_name = "NAME")]
+    names: Vec<String>,
+    /// Endpoint that owns a network, a volume store or a schedule [default: your own, the only one, or `default`].
+    #[arg(long)]
+    endpoint: Option<String>,
     #[command(flatten)]
     connection: Connection,
 }
 
-pub async fn run(Arguments { kind, name, connection }: Arguments) -> Result<()> {
-    ensure!(kind != Kind::Cell, "use `berth status` for the cell");
-    ensure!(kind != Kind::Tasks, "a task is a container VM; use `berth describe container-vm`");
-    let client = connection.client()?;
-    let mut object = get::object(&client, kind, &name).await?;
+pub async fn run(Arguments { kind, names, endpoint, connection }: Arguments) -> Result<()> {
+    let kind =
+        if kind == Kind::Tasks { Kind::ContainerVms } else { kind.within(endpoint.as_ref()) };
+    let noun = nouns::of(kind).name;
+    ensure!(
+        endpoint.is_none() || kind.is_addressed_by_endpoint(),
+        "--endpoint does not apply; write ENDPOINT/NAME"
+    );
+    ensure!(
+        kind == Kind::Cell || !names.is_empty(),
+        "name a {noun}; `berth {noun} list` lists them"
+    );
+    let (client, format) = (connection.client()?, connection.output);
+    if names.is_empty() {
+        return describe(&client, kind, None, None, format).await;
+    }
+    let mut is_first = true;
+    let one = async |name: &str| {
+        if !std::mem::take(&mut is_first) {
+            output::text(if format == Format::Yaml { "---\n" } else { "\n" })?;
+        }
+        describe(&client, kind, Some(name), endpoint.clone(), format).await
+    };
+    several::each(&names, one).await
+}
+
+async fn describe(
+    client: &Client,
+    kind: Kind,
+    name: Option<&str>,
+    endpoint: Option<String>,
+    format: Format,
+) -> Result<()> {
+    let mut object = get::object(client, kind, name, endpoint).await?;
+    let name = name.unwrap_or_default();
+    if kind == Kind::Incidents {
+        return incident::show(&serde_json::from_value(object)?, format);
+    }
+    if object.is_array() {
+        object = json!({"name": name, "items": object});
+    }
     // Choose the id whose events are shown. A migration has no events of its own, so use the id of
     // the migrated container VM.
     let id = object["id"].as_str().or(object["container"].as_str());
-    let without_events =
-        [Kind::EndpointNetworks, Kind::Services, Kind::Secrets, Kind::Configs, Kind::Risks];
-    let recent = match id.filter(|_| !without_events.contains(&kind)) {
+    let has_events = kind == Kind::Volumes || !nouns::of(kind).events.is_empty();
+    let recent = match id.filter(|_| has_events) {
         Some(id) => client.newest_events(Some(id), EVENTS_MAX).await?.items,
         None => Vec::new(),
     };
@@ -57,10 +99,22 @@ pub async fn run(Arguments { kind, name, connection }: Arguments) -> Result<()> 
         (Kind::Services, Some(id)) => Some(client.service_protection(id).await),
         _ => None,
     };
-    if connection.output != Format::Table {
+    let settings = match kind == Kind::Clusters {
+        true => Some(Settings::fetch(client, name).await),
+        false => None,
+    };
+    if format != Format::Table {
         let protection = protection.and_then(Result::ok);
-        let all = json!({"object": object, "placement": reasons, "protection": protection, "events": recent});
-        return output::structured(connection.output, &all);
+        let mut all = json!({"object": object, "placement": reasons, "protection": protection, "events": recent});
+        if let Some(Ok(settings)) = settings {
+            all["availability"] = serde_json::to_value(settings.availability)?;
+        }
+        return output::structured(format, &all);
+    }
+    if let Some(fields) = object.as_object_mut().filter(|_| matches!(settings, Some(Ok(_)))) {
+        fields.retain(|name, _| {
+            !["policy", "cell_balancing", "failover_clusters"].contains(&name.as_str())
+        });
     }
     if kind == Kind::ContainerVms {
         summarize_settings(&mut object)?;
@@ -79,10 +133,18 @@ pub async fn run(Arguments { kind, name, connection }: Arguments) -> Result<()> 
         text +=
             &section("Protection", view.map_or_else(unknown, |it| super::risks::protection(&it)));
     }
-    if kind == Kind::Hosts {
-        text += &section("Container VMs", container_vms(&client, &name).await?);
+    if let Some(settings) = settings {
+        let lines =
+            |it: Settings| it.rows().iter().map(|row| format!("{:26}{}", row[0], row[1])).collect();
+        text += &section(
+            "Settings",
+            settings.map_or_else(|error| vec![format!("unknown: {error}")], lines),
+        );
     }
-    if !without_events.contains(&kind) {
+    if kind == Kind::Hosts {
+        text += &section("Container VMs", container_vms(client, name).await?);
+    }
+    if has_events {
         text += &section("Events", recent.iter().map(events::line).collect());
     }
     output::text(&text)

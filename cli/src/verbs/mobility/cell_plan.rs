@@ -1,6 +1,7 @@
 //! `berth balance` for the whole cell, and `berth cluster balancing`.
 
 use super::await_end;
+use crate::verbs::cluster::settings::BalancingFlags;
 use crate::verbs::connection::Connection;
 use crate::verbs::output::{self, Format};
 use crate::verbs::volume::jobs;
@@ -36,16 +37,10 @@ pub struct Settings {
 
 pub async fn configure(settings: Settings) -> Result<()> {
     let Settings { cluster, clusters, storage, space_threshold, connection } = settings;
-    let client = connection.client()?;
-    let before = client.cluster(&cluster).await?.cell_balancing;
-    let mut view = before;
-    view.clusters = clusters.unwrap_or(view.clusters);
-    view.storage = storage.unwrap_or(view.storage);
-    view.space_threshold_percent = space_threshold.unwrap_or(view.space_threshold_percent);
-    if view != before {
-        let response = client.put_cell_balancing(&cluster, &view, &WriteOptions::NONE).await;
-        view = response.with_context(|| format!("`{cluster}` was not changed"))?.cell_balancing;
-    }
+    let flags =
+        BalancingFlags { cluster_balancing: clusters, storage_balancing: storage, space_threshold };
+    let changed = flags.apply(&connection.client()?, &cluster).await;
+    let view = changed.with_context(|| format!("`{cluster}` was not changed"))?.cell_balancing;
     if connection.output != Format::Table {
         return output::structured(connection.output, &view);
     }

@@ -18,10 +18,13 @@ use berth_client::view::{
 };
 use berth_client::{Client, ClientError, WriteOptions};
 use berth_model::availability::ShutdownPolicy;
-use std::time::Duration;
+use berth_model::network::{CONNECTIONS_RESET_LABEL, RESETS_CONNECTIONS_LABEL, SWITCH_LABEL};
+use std::time::{Duration, Instant};
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const RESERVATION_TIMEOUT: Duration = Duration::from_secs(3);
+/// Longer than a switch waits for the handover of a connection.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct Arguments {
@@ -99,6 +102,7 @@ async fn drain_together(
     }
     if !waiting.no_wait {
         await_reservations(client, &mut views).await?;
+        await_connections(client, &views).await;
     }
     let names: Vec<String> = views.iter().map(|view| view.host.clone()).collect();
     report_stranded(&names.join(", "), client.stranded_on_hosts(hosts).await)?;
@@ -193,6 +197,36 @@ async fn await_reservations(client: &Client, views: &mut [HostDrainView]) -> Res
     Ok(())
 }
 
+/// Waits until the empty hosts relay nothing for the container VMs that have left, and reports their resets.
+async fn await_connections(client: &Client, views: &[HostDrainView]) {
+    let deadline = clock::now() + CONNECTION_TIMEOUT;
+    for view in views.iter().filter(|it| it.since_ms.is_some() && it.left.is_empty()) {
+        let warning = match await_resets(client, &view.host, deadline).await {
+            Some(0) => continue,
+            Some(count) => format!("has reset the connections that could not move: {count}"),
+            None => "may still relay connections, which hang when it is powered off".to_owned(),
+        };
+        progress::line(&format!("warning: {} {warning}", view.host));
+    }
+}
+
+/// Returns the number of connections that an empty host has reset, or `None` if that is unknown.
+async fn await_resets(client: &Client, host: &str, deadline: Instant) -> Option<u64> {
+    loop {
+        let host =
+            retry_unavailable(Some(deadline), async || client.host(host).await).await.ok()?;
+        let labels = &host.meta.labels;
+        if host.state != "connected" || !labels.contains_key(SWITCH_LABEL) {
+            return Some(0);
+        } else if let Some(count) = labels.get(CONNECTIONS_RESET_LABEL) {
+            return count.parse().ok();
+        } else if !labels.contains_key(RESETS_CONNECTIONS_LABEL) || clock::now() >= deadline {
+            return None;
+        }
+        tokio::time::sleep(POLL_INTERVAL / 5).await;
+    }
+}
+
 /// Warns about objects stored on datastores that only `place`, a host or cluster, can reach.
 pub(super) fn report_stranded(place: &str, list: Result<StrandedView, ClientError>) -> Result<()> {
     let items = match list {
@@ -231,6 +265,9 @@ pub async fn await_empty(
         let next =
             response.with_context(|| format!("cannot get the drain status of {}", view.host))?;
         before = std::mem::replace(&mut view, next).left;
+    }
+    if seconds > 0 {
+        await_connections(client, std::slice::from_ref(&view)).await;
     }
     Ok(view)
 }

@@ -157,7 +157,7 @@ pub fn move_table(
         .map(|one| {
             let refused = one.explanation.as_ref().map_or("", |why| why.summary.as_str());
             let to = one.to.as_ref().map_or(refused, |place| place.host.as_str());
-            let name = one.name.clone().unwrap_or_else(|| one.id.chars().take(24).collect());
+            let name = one.name.clone().unwrap_or_else(|| one.id.clone());
             vec![one.kind.clone(), name, one.from.clone(), to.to_owned()]
         })
         .chain(more)

@@ -170,12 +170,12 @@ fn row(decision: &DecisionView) -> Option<Vec<String>> {
 
 pub async fn release(arguments: ReleaseArguments) -> Result<()> {
     let client = arguments.connection.client()?;
-    for reservation in &arguments.reservations {
+    let one = async |reservation: &str| {
         with_host_reasons(client.release(reservation, &WriteOptions::default()).await)
             .with_context(|| format!("{reservation} was not released"))?;
-        output::line(&format!("{reservation} released"))?;
-    }
-    Ok(())
+        output::line(&format!("{reservation} released"))
+    };
+    crate::verbs::several::each(&arguments.reservations, one).await
 }
 
 pub async fn extend(arguments: ExtendArguments) -> Result<()> {

@@ -58,8 +58,9 @@ pub struct Replace {
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct Delete {
-    /// Name or ID of the rule.
-    rule: String,
+    /// Names or IDs of the rules.
+    #[arg(required = true)]
+    rules: Vec<String>,
     #[command(flatten)]
     connection: Connection,
 }
@@ -215,10 +216,14 @@ pub async fn run(verb: Verb) -> Result<()> {
             warnings::of_rule(&client, &request.rule).await;
             get::print(&get::RULES, &view, connection.output)
         }
-        Verb::Delete(Delete { rule, connection }) => {
-            let response = connection.client()?.delete_rule(&rule, &options).await;
-            with_host_reasons(response).with_context(|| format!("`{rule}` was not deleted"))?;
-            output::line(&format!("{rule} deleted"))
+        Verb::Delete(Delete { rules, connection }) => {
+            let client = connection.client()?;
+            let one = async |name: &str| {
+                with_host_reasons(client.delete_rule(name, &options).await)
+                    .with_context(|| format!("`{name}` was not deleted"))?;
+                output::line(&format!("{name} deleted"))
+            };
+            crate::verbs::several::each(&rules, one).await
         }
     }
 }

@@ -110,7 +110,7 @@ pub enum Verb {
         #[command(flatten)]
         how: JobArguments,
     },
-    /// Cancel the job in progress on a volume.
+    /// Cancel the job in progress on a volume, or give up its failed restore.
     Cancel {
         /// Name or ID of the volume.
         volume: String,

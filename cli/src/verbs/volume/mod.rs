@@ -78,6 +78,14 @@ pub enum Verb {
         #[command(flatten)]
         connection: Connection,
     },
+    /// Delete volumes and their data, as `docker volume rm` does.
+    Delete {
+        /// Names, ENDPOINT/NAME or IDs of the volumes.
+        #[arg(required = true)]
+        volumes: Vec<String>,
+        #[command(flatten)]
+        connection: Connection,
+    },
     #[command(flatten)]
     Job(jobs::Verb),
     /// Manage schedules for periodic snapshots and backups.
@@ -119,6 +127,7 @@ pub async fn run(verb: Verb) -> Result<()> {
             let adopted = with_host_reasons(response).context("not all volumes were adopted")?;
             get::print_all(&get::VOLUMES, adopted.items, connection.output)
         }
+        Verb::Delete { volumes, connection } => super::delete::volumes(&volumes, &connection).await,
         Verb::Job(verb) => jobs::run(verb).await,
         Verb::Schedule { verb } => schedules::run(verb).await,
     }

@@ -112,7 +112,7 @@ pub async fn run(
         }
         data::finish(&client, plan, false, connection.output).await?;
         anyhow::bail!(
-            "nothing was changed; if {lost} is lost for good, repeat the command with --yes"
+            "nothing was changed; if {lost} is lost for good, repeat the command with --yes, after `berth host fence` for each host that was lost with it"
         );
     }
     client

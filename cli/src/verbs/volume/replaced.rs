@@ -2,6 +2,7 @@
 
 use super::jobs;
 use crate::verbs::connection::Connection;
+use crate::verbs::get::{self, Columns};
 use crate::verbs::output::{self, Format};
 use anyhow::Result;
 use berth_cli_base::{progress, units};
@@ -71,12 +72,15 @@ pub async fn run(verb: Verb) -> Result<()> {
             .items
             .iter()
             .try_for_each(|it| output::line(&format!("{:.SHORT_ID$} {outcome}", it.id))),
-        None => output::table(
-            &["id", "kind", "owner", "datastore", "used", "replaced", "expires"],
-            view.items.into_iter().map(row).collect(),
-        ),
+        None => get::print_all(&REPLACED_DISKS, view.items, Format::Table),
     }
 }
+
+pub const REPLACED_DISKS: Columns<ReplacedDiskView> = Columns {
+    header: &["id", "kind", "owner", "datastore", "used", "replaced", "expires"],
+    row: |disk| row(disk.clone()),
+    name: |_| "",
+};
 
 fn row(disk: ReplacedDiskView) -> Vec<String> {
     vec![

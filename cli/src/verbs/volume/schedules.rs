@@ -28,16 +28,8 @@ pub enum Verb {
         #[command(flatten)]
         connection: Connection,
     },
-    /// Delete a schedule and keep its snapshots and backups.
-    Delete {
-        /// Name of the schedule.
-        name: String,
-        /// Endpoint that owns the schedule [default: your own, the only one, or `default`].
-        #[arg(long)]
-        endpoint: Option<String>,
-        #[command(flatten)]
-        connection: Connection,
-    },
+    /// Delete schedules, and keep their snapshots and backups.
+    Delete(crate::verbs::delete::Owned),
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -95,13 +87,12 @@ pub async fn run(verb: Verb) -> Result<()> {
             get::print_all(&get::VOLUME_SCHEDULES, schedules.clone(), connection.output)?;
             print_coverage(&client, &endpoint, &schedules, &connection).await
         }
-        Verb::Delete { name, endpoint, connection } => {
-            let endpoint = data::endpoint(&connection.client()?, endpoint, None).await?;
-            with_host_reasons(
-                connection.client()?.delete_volume_schedule(&endpoint, &name, &OPTIONS).await,
-            )
-            .with_context(|| format!("schedule `{name}` was not deleted"))?;
-            output::line(&format!("{name} deleted"))
+        Verb::Delete(owned) => {
+            owned
+                .delete("schedule", async |client, endpoint, name| {
+                    client.delete_volume_schedule(endpoint, name, &OPTIONS).await
+                })
+                .await
         }
     }
 }

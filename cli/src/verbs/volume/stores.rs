@@ -1,10 +1,10 @@
 //! `berth volume-store`: manages the locations of an endpoint's new volumes.
 
 use crate::verbs::connection::Connection;
+use crate::verbs::delete::Owned;
 use crate::verbs::rejection::with_host_reasons;
-use crate::verbs::{get, output, warnings};
+use crate::verbs::{get, warnings};
 use anyhow::{Context, Result};
-use berth_cli_base::pages;
 use berth_cli_base::units::parse_bytes;
 use berth_client::WriteOptions;
 use berth_client::view::VolumeStoreRequest;
@@ -22,24 +22,8 @@ pub enum Verb {
         berth volume-store set default --endpoint default --cluster west --datastore west-1\n  \
         berth volume-store set fast --endpoint default --class ssd --quota 1TiB")]
     Set(StoreArguments),
-    /// List an endpoint's volume stores.
-    List {
-        /// Endpoint that owns the store.
-        #[arg(long)]
-        endpoint: String,
-        #[command(flatten)]
-        connection: Connection,
-    },
-    /// Delete a volume store and keep its volumes.
-    Delete {
-        /// Label of the store.
-        label: String,
-        /// Endpoint that owns the store.
-        #[arg(long)]
-        endpoint: String,
-        #[command(flatten)]
-        connection: Connection,
-    },
+    /// Delete volume stores, and keep their volumes.
+    Delete(Owned),
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -119,18 +103,12 @@ pub async fn run(verb: Verb) -> Result<()> {
             warnings::print(warnings::tiny_quota("quota", quota_bytes));
             get::print(&get::VOLUME_STORES, &view, connection.output)
         }
-        Verb::List { endpoint, connection } => {
-            let client = connection.client()?;
-            let stores =
-                pages::all(async |query| client.volume_stores(&endpoint, &query).await).await?;
-            get::print_all(&get::VOLUME_STORES, stores, connection.output)
-        }
-        Verb::Delete { label, endpoint, connection } => {
-            with_host_reasons(
-                connection.client()?.delete_volume_store(&endpoint, &label, &OPTIONS).await,
-            )
-            .with_context(|| format!("store `{label}` was not deleted"))?;
-            output::line(&format!("{label} deleted"))
+        Verb::Delete(owned) => {
+            owned
+                .delete("store", async |client, endpoint, label| {
+                    client.delete_volume_store(endpoint, label, &OPTIONS).await
+                })
+                .await
         }
     }
 }
