@@ -100,11 +100,11 @@ impl Cell {
         let state = tempfile::Builder::new().prefix("berth-").tempdir().expect("a state directory");
         prepare(state.path());
         let (name, mark) = (name.to_owned(), abandoned::mark(state.path()));
-        let template_count =
-            templates.as_ref().map_or(0, |templates| templates.copy_into(state.path()));
+        let copies = templates.as_ref().map(|templates| templates.copy_into(state.path()));
         let mut cell = Cell { state, name, port_base, arguments, templates, up: None, _mark: mark };
         cell.start();
-        cell.await_spares(template_count);
+        // The first node to start deletes the templates that were made for other virtual hardware.
+        cell.await_spares(copies.iter().flatten().filter(|copy| copy.exists()).count());
         cell
     }
 

@@ -31,8 +31,8 @@ impl Templates {
         Some(Templates(Path::new(&directory).join(driver)))
     }
 
-    /// Links the shared templates into a cell's state directory, and returns their number.
-    pub fn copy_into(&self, state: &Path) -> usize {
+    /// Links the shared templates into a cell's state directory, and returns the copies.
+    pub fn copy_into(&self, state: &Path) -> Vec<PathBuf> {
         link_all(&self.0, &state.join("templates"))
     }
 
@@ -41,10 +41,11 @@ impl Templates {
     }
 }
 
-fn link_all(from: &Path, to: &Path) -> usize {
+fn link_all(from: &Path, to: &Path) -> Vec<PathBuf> {
     let templates = fs::read_dir(from).into_iter().flatten().flatten();
     let common = templates.filter(|entry| is_common(&entry.path()));
-    common.filter(|entry| link(&entry.path(), &to.join(entry.file_name())).is_ok()).count()
+    let copies = common.map(|entry| (entry.path(), to.join(entry.file_name())));
+    copies.filter_map(|(template, copy)| link(&template, &copy).ok().map(|()| copy)).collect()
 }
 
 /// Whether a directory is a finished VM template of one of the two common sizes: the default
