@@ -110,8 +110,9 @@ settings! {
     RecoveredFrom(Timestamp): SAFEGUARDS for [Record::Cell];
     /// The datastore has been scanned since the last restore.
     Scanned: SAFEGUARDS for [Record::Datastore(_)];
-    /// Only the backup says that the container VM should run.
-    Unconfirmed: SAFEGUARDS for [Record::ContainerVm(_)];
+    /// Only the backup says that the container VM should run. On the cell: the roll call in progress has
+    /// given a host up.
+    Unconfirmed: SAFEGUARDS for [Record::ContainerVm(_) | Record::Cell];
     Held(Hold): SAFEGUARDS for [_];
     DeltaHistory(Arc<DeltaHistory>): SAFEGUARDS for [Record::ContainerVm(_)];
     /// The container VMs whose earlier delta disk the host must keep instead of delete. They may have

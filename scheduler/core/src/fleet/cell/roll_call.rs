@@ -27,8 +27,8 @@ use berth_model::rejection::NameKind;
 use berth_model::replaced_disk::HAS_DELTA_LABEL;
 use berth_model::{
     CommandBody, ContainerId, ContainerSpec, ContainerVm, EndpointId, Epoch, Extension,
-    FeatureLevel, FoundVm, HostId, Incarnation, Nic, NumaNodes, Rejection, Restarts, Timestamp,
-    VmState,
+    FeatureLevel, FoundVm, HostId, Incarnation, Nic, NumaNodes, Record, Rejection, Restarts,
+    Setting, Timestamp, VmState,
 };
 use imbl::{OrdMap, OrdSet};
 use std::collections::BTreeMap;
@@ -188,6 +188,11 @@ impl Fleet {
     pub(in crate::fleet) fn give_up_host(&mut self, at: ApplyContext, host: HostId) -> Answer {
         if !self.hosts.contains_key(&host) {
             return Err(Rejection::NoSuchHost);
+        }
+        if self.has_safeguards()
+            && self.roll_call.as_ref().is_some_and(|call| call.awaited.contains(&host))
+        {
+            self.change_extension(at, Record::Cell, |it| it.set(Setting::Unconfirmed));
         }
         let changed = self.roll_answered(at, host);
         Ok(if changed { Change::HostChanged { host } } else { Change::Nothing })

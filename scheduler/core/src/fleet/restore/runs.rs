@@ -172,10 +172,28 @@ impl Fleet {
             || is_old && self.datastore_of(&record).is_some_and(|on| self.needs_scan(on))
     }
 
-    /// Whether the end of its run removes the container VM. A run that no host has reported may go on
-    /// elsewhere, on a host that the roll call gave up.
+    /// Whether the end of its run removes the container VM. A run that no host has reported may have a
+    /// successor on a host that has not answered the roll call.
     pub(in crate::fleet) fn removes_at_exit(&self, vm: &ContainerVm) -> bool {
-        vm.spec.auto_remove && (!vm.extension.unconfirmed() || self.roll_call.is_some())
+        vm.spec.auto_remove && !vm.extension.unconfirmed()
+    }
+
+    /// Removes the `--rm` container VMs whose runs ended without a successor, if every host has answered.
+    fn remove_ended_runs(&mut self, at: ApplyContext) {
+        if self.extension(&Record::Cell).unconfirmed() {
+            self.change_extension(at, Record::Cell, |it| it.remove(SettingKind::Unconfirmed));
+            return;
+        }
+        for vm in self.containers.clone().values() {
+            if let (VmState::Exited { exit, .. }, Some(host)) = (&vm.state, vm.last_host)
+                && vm.spec.auto_remove
+                && vm.extension.unconfirmed()
+                && vm.extension.hold().is_none()
+                && !self.awaits_start(vm)
+            {
+                self.remove_exited(at, vm.id, host, exit.clone());
+            }
+        }
     }
 
     /// Cancels the start or restart of a container VM, and asks the operator instead.
@@ -198,6 +216,7 @@ impl Fleet {
 
     /// Compares the backup with the answers of all hosts, before any controller acts.
     pub(in crate::fleet) fn review_roll_call(&mut self, at: ApplyContext) {
+        self.remove_ended_runs(at);
         if self.recovered_from().is_none() || planted::is(Bug::BackupTrusted) {
             return;
         }

@@ -9,8 +9,8 @@ use berth_model::command::{CommandBody, Decision};
 use berth_model::recovery::{FoundDisk, Hold, RecoveryCommand};
 use berth_model::replaced_disk::{HAS_DELTA_LABEL, KEEP_EPOCH};
 use berth_model::{
-    Bytes, ContainerSpec, DatastoreFault, Epoch, Exit, Fact, FeatureLevel, HostFacts, ImageId,
-    Incarnation, Record, RestartPolicy, Timestamp, Volume, VolumePlace,
+    Bytes, ContainerSpec, DatastoreFault, Epoch, Exit, Fact, FeatureLevel, FoundVm, HostFacts,
+    ImageId, Incarnation, Record, RestartPolicy, Timestamp, VmState, Volume, VolumePlace,
 };
 
 /// Three hosts with the shared datastore 100 and the local ones 101 to 103.
@@ -299,6 +299,52 @@ fn replaced_delta_disk_is_kept_if_its_container_is_removed_before_the_host_retur
     assert_eq!(assignment_for(&cell.fleet, host_id(1)).vms[&vm_id(1)].epoch, KEEP_EPOCH);
     cell.discarded(1, 1);
     assert!(cell.fleet.extension(&Record::Host(host_id(1))).is_empty());
+}
+
+/// A restored cell in whose roll call host 1 has reported the end of a `--rm` container's run. Also returns a
+/// report of that container's next run.
+fn with_ended_auto_remove_run() -> (Cell, Fact) {
+    let mut cell = cell();
+    cell.create_spec(1, 100, ContainerSpec { auto_remove: true, ..spec(demand()) });
+    start(&mut cell, 1);
+    let run = run_order(&cell.fleet, host_id(1), cell.fleet.container(vm_id(1)).unwrap()).unwrap();
+    restore(&mut cell);
+    cell.exited(1, 1, Epoch(1), 137);
+    let (container, epoch, datastore) = (vm_id(1), Epoch(2), store_id(100));
+    let found = FoundVm { container, epoch, datastore, started_at: Some(Timestamp(5)), run };
+    (cell, Fact::VmFound(Box::new(found)))
+}
+
+fn state(cell: &Cell) -> &VmState {
+    &cell.fleet.container(vm_id(1)).unwrap().state
+}
+
+#[test]
+fn auto_remove_container_that_failed_over_after_the_backup_outlives_the_exit_of_its_old_run() {
+    let (mut cell, newer_run) = with_ended_auto_remove_run();
+    cell.observe(1, Fact::RollAnswered);
+    cell.observe(2, newer_run);
+    answer_roll_call(&mut cell);
+    assert!(matches!(state(&cell), VmState::Running { host, .. } if *host == host_id(2)));
+}
+
+#[test]
+fn ended_auto_remove_container_is_removed_once_every_host_has_answered_the_roll_call() {
+    let (mut cell, _) = with_ended_auto_remove_run();
+    answer_roll_call(&mut cell);
+    assert!(matches!(state(&cell), VmState::Removing { .. }));
+}
+
+#[test]
+fn ended_auto_remove_container_is_kept_if_the_roll_call_gave_a_host_up() {
+    let (mut cell, newer_run) = with_ended_auto_remove_run();
+    cell.apply_as_system(CommandBody::GiveUpHost { host: host_id(2) }).unwrap();
+    cell.fleet = Fleet::decode(&cell.fleet.encode()).unwrap();
+    [1, 3].into_iter().for_each(|host| drop(cell.observe(host, Fact::RollAnswered)));
+    assert!(cell.fleet.roll_call().is_none() && !cell.fleet.extension(&Record::Cell).unconfirmed());
+    assert!(matches!(state(&cell), VmState::Exited { .. }));
+    cell.observe(2, newer_run);
+    assert!(matches!(state(&cell), VmState::Running { .. }));
 }
 
 #[test]
