@@ -91,7 +91,13 @@ pub async fn up(
     summary::print(&state, &run.cell, run.adopted, !arguments.preload.is_empty());
     if arguments.detach {
         drop(lock);
-        return detach(&state).await;
+        return detach(&state).await.with_context(|| {
+            let state = state.display();
+            format!(
+                "the cell runs without a supervisor; see {state}/log/up.log, and then repeat this \
+                 command or run `berth down --state {state}`"
+            )
+        });
     }
     line("\nTo stop the container VMs and the cell, press Ctrl-C or run `berth down`.");
     let request = supervise(&mut run, &mut signals).await;
@@ -386,6 +392,11 @@ async fn undo(mut run: CellStartup, progress: &mut Progress) {
         }
     }
     match failures.is_empty() {
+        true if run.adopted > 0 => progress.done(format!(
+            "{} processes that ran before keep running; stop them with `berth down --state {}`",
+            run.adopted,
+            run.state.display()
+        )),
         true => progress.done("stopped the started processes; the state is kept"),
         false => progress.done(format!(
             "{}; retry with `berth down --state {}`",
