@@ -15,6 +15,7 @@ use super::round::{MoveAttempt, Round, in_drain_order};
 use crate::fleet::{Fleet, immovable};
 use crate::placement::failover_capacity;
 use berth_model::cluster::datastore::DatastoreFault;
+use berth_model::network::{CONNECTIONS_RESET_LABEL, RESETS_CONNECTIONS_LABEL};
 use berth_model::rolling::{
     HostPhase, HostStep, RollingHost, RollingMaintenance, RollingOptions, RollingState, RollingStep,
 };
@@ -212,7 +213,9 @@ fn next_step(
     let (HostState::Connected { since } | HostState::Silent { since }) = host.state;
     let (since, is_empty) = (since.max(own.since), fleet.is_empty_host(own.id));
     if own.phase == HostPhase::Draining {
-        if is_empty && host.is_connected() {
+        let has = |label| host.facts.labels.contains_key(label);
+        let is_relaying = has(RESETS_CONNECTIONS_LABEL) && !has(CONNECTIONS_RESET_LABEL);
+        if is_empty && host.is_connected() && (!is_relaying || has_passed(own.since, timeout)) {
             return Some(HostStep::Offer);
         }
         let reason =

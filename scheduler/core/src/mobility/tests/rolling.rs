@@ -329,3 +329,24 @@ fn turn_waits_a_limited_time_for_a_starting_vm() {
         assert_eq!(world.mover.plan_rolling(&world.cell.fleet, now).len(), steps);
     }
 }
+
+#[test]
+fn empty_host_is_offered_once_it_has_reset_its_connections_or_at_the_timeout() {
+    use berth_model::network::{CONNECTIONS_RESET_LABEL, RESETS_CONNECTIONS_LABEL};
+    let label = |world: &mut World, host: u8, name: &str| {
+        let facts = &world.cell.fleet.host(host_id(host)).unwrap().facts;
+        let mut facts = berth_model::HostFacts::clone(facts);
+        facts.labels.insert(name.to_owned(), "1".to_owned());
+        world.cell.host(host, facts);
+    };
+    let mut world = World::new(4, &[]);
+    (1..=2).for_each(|host| label(&mut world, host, RESETS_CONNECTIONS_LABEL));
+    world.start(RollingOptions { parallel: 2, ..OPTIONS });
+    world.roll(10);
+    assert_eq!(world.phases()[..2], [Draining; 2]);
+    label(&mut world, 1, CONNECTIONS_RESET_LABEL);
+    world.roll(1);
+    assert_eq!(world.phases()[..2], [Drained, Draining]);
+    world.roll(OPTIONS.timeout_seconds.into());
+    assert_eq!(world.phases()[..2], [Drained; 2]);
+}
