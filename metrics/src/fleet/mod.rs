@@ -295,6 +295,18 @@ mod tests {
     use super::*;
 
     #[test]
+    fn text_allocates_at_most_twice_for_each_further_series() {
+        let [few, many] = [1000, 4000].map(|count| {
+            let hosts = Vec::from_iter((0..count).map(|n| format!("h{n}")));
+            let set = |metrics: &FleetMetrics| {
+                hosts.iter().for_each(|host| metrics.host_cpu_capacity.set(&["east", host], 8.0));
+            };
+            allocation_counter::measure(|| drop(FleetMetrics::text(set).unwrap())).count_total
+        });
+        assert!((3000..=6000).contains(&(many - few)), "{few}, then {many}");
+    }
+
+    #[test]
     fn text_equals_that_of_a_registry() {
         let set = |metrics: &FleetMetrics| {
             metrics.host_condition.set(&["east", "h\"1\\\n", "connected"], 1.0);

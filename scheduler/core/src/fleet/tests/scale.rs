@@ -394,6 +394,20 @@ fn new_port_sends_the_same_number_of_bytes_to_all_hosts_together() {
 }
 
 #[test]
+fn change_that_concerns_every_host_reads_no_member_of_the_network() {
+    let [few, many] = [10, 40].map(|members| {
+        let mut cell = Large::new(CLUSTER_HOSTS, Layout::OneCluster);
+        (1..members).for_each(|n| _ = cell.run_as("app=other", None, n, true));
+        let mut seen = cell.fleet.network_locations();
+        cell.run_as("app=other", None, members, true);
+        let (concerned, visits) = count_visits(|| hosts_concerned(&cell.fleet, &mut seen));
+        assert_eq!(concerned.len(), CLUSTER_HOSTS as usize);
+        visits
+    });
+    assert_eq!(few, many);
+}
+
+#[test]
 fn new_members_are_encoded_once_however_many_hosts_receive_them() {
     let [few, many] = [4, 16].map(|hosts: u8| {
         let (mut cell, mut tables) =

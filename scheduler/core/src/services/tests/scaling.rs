@@ -163,3 +163,14 @@ fn removed_service_leaves_no_task_or_rule() {
     assert_eq!((fleet.containers().len(), fleet.rules().len()), (0, 0));
     assert!(fleet.services_with_work().is_empty());
 }
+
+#[test]
+fn search_for_stuck_slots_reads_no_ready_task() {
+    let [few, many] = [12, 48].map(|replicas| {
+        let mut driver = Driver::new(20).deploy(web(replicas));
+        driver.update(service_spec(replicas, template(2, "")));
+        assert!(driver.service().rollout.as_ref().unwrap().state.is_running());
+        crate::fleet::count_visits(|| driver.cell.fleet.stuck_slots(driver.service())).1
+    });
+    assert_eq!(few, many);
+}
