@@ -46,6 +46,7 @@ pub mod report;
 pub mod revision;
 pub mod rolling;
 pub mod secret;
+pub mod selector;
 pub mod self_check;
 pub mod service;
 pub mod session;

@@ -1,4 +1,4 @@
-//! Label selectors on the command line.
+//! The text form of selectors, for labels and for hosts.
 //!
 //! - `app=web`: the label has this value.
 //! - `app=web,api`: the label has any of these values.
@@ -8,24 +8,19 @@
 //! kubectl's forms are accepted too: `app==web`, `app=web,tier=db`, `app in (web, api)` and `app
 //! notin (web)`. A value in double quotes is taken literally.
 
-use berth_client::view::TermView;
+use crate::view::TermView;
 
-/// The selector terms parsed from one command-line argument.
-#[derive(Clone, Debug)]
-pub struct Terms(pub Vec<TermView>);
-
-/// Returns the name or ID of the host, if host selectors name exactly one host.
-pub fn single_host(selectors: &[String]) -> Option<&str> {
-    let [only] = selectors else { return None };
-    (!only.contains(['=', ','])).then_some(only)
+/// Whether a part of a host selector is the name or ID of a host, and not a condition.
+pub fn is_name(text: &str) -> bool {
+    !text.contains(['=', ',', '!', '('])
 }
 
-pub fn joined(arguments: Vec<Terms>) -> Vec<TermView> {
-    arguments.into_iter().flat_map(|terms| terms.0).collect()
-}
-
-pub fn parse(text: &str) -> Result<Terms, String> {
-    read(text).map(Terms).ok_or_else(|| {
+/// Parses the terms of a selector, all of which must hold.
+///
+/// # Errors
+/// Returns a sentence that explains the syntax.
+pub fn parse(text: &str) -> Result<Vec<TermView>, String> {
+    read(text).ok_or_else(|| {
         format!(
             "`{text}` is not a selector; write app=web, app=web,api, app!=web, app or !app, with commas \
              between terms and double quotes around an unusual value"
@@ -111,7 +106,7 @@ fn value(text: &str) -> Option<String> {
     (!text.starts_with(['=', '~', '(', '\'']) && !joins_terms).then(|| text.to_owned())
 }
 
-/// Formats selector terms in the command-line syntax, separated by spaces.
+/// Formats selector terms in this syntax, separated by spaces.
 pub fn format_terms(terms: &[TermView]) -> String {
     let one = |term: &TermView| match term {
         TermView::Exists { label } => label.clone(),
@@ -127,7 +122,7 @@ mod tests {
     use super::*;
 
     fn check(text: &str) -> String {
-        parse(text).map_or("refused".to_owned(), |terms| format_terms(&terms.0))
+        parse(text).map_or("refused".to_owned(), |terms| format_terms(&terms))
     }
 
     #[test]
@@ -155,7 +150,7 @@ mod tests {
             assert_eq!(check(text), expected, "{text}");
         }
         let quoted = TermView::In { label: "a".to_owned(), values: vec!["b, c=d".to_owned()] };
-        assert_eq!(parse(r#"a="b, c=d""#).unwrap().0, [quoted]);
+        assert_eq!(parse(r#"a="b, c=d""#).unwrap(), [quoted]);
     }
 
     #[test]

@@ -41,13 +41,18 @@ fn selectors_name_hosts_domains_labels_and_clusters_and_a_typo_changes_nothing()
             ("rack=r2", "host-3 host-4"),
             ("rack=r1,r3,grade=gold", "host-1 host-5 host-6"),
             ("host-2,host-3", "host-2 host-3"),
+            ("rack!=r1,r3", "host-3 host-4"),
+            ("!grade,rack%20in%20(r1,r2)", "host-2 host-3 host-4"),
+            ("host-1,host-2,!grade", "host-2"),
             ("host-2&host=cluster=main,zone=a,rack=r3", "host-2 host-5 host-6"),
         ] {
             assert_eq!(names(&cell, &format!("hosts?host={selector}")).await, expected);
         }
         assert_eq!(names(&cell, "container-vms?host=rack=r1").await, "web");
         assert_eq!(names(&cell, "container-vms?host=rack=r2").await, "");
-        for typo in ["rack=r1,r9", "rack=r1 host-9", "rakc=r1", "rack!=r1", "host-1,"] {
+        for typo in
+            ["rack=r1,r9", "rack=r1 host-9", "rakc=r1", "rack!=r9", "!grdae", "rack=~r1", "host-1,"]
+        {
             assert_eq!(
                 refusal(client.drain_hosts(&selectors(typo), &NONE).await).0,
                 "not-found",

@@ -1,14 +1,14 @@
 //! Host selectors: one host, several, or the hosts of a fault domain, a cluster or a label.
 //!
-//! A selector is a comma-separated list. `h1,h2` names hosts. `zone=a,rack=r1,r2` has two conditions
-//! that must both hold, and the second has two values.
+//! A selector is a comma-separated list: names such as `h1,h2`, and then conditions in the syntax of
+//! [`selector`], such as `zone=a,rack!=r1,r2`.
 
 use super::call::Call;
 use super::errors::Problem;
 use super::lookup;
 use super::parameter::{Parameter, ParameterType};
-use berth_model::view::bounds;
-use berth_model::{EndpointId, Host, HostId};
+use berth_model::view::{TermView, bounds};
+use berth_model::{EndpointId, Host, HostId, selector};
 use berth_scheduler::Fleet;
 use std::collections::BTreeSet;
 
@@ -56,46 +56,73 @@ fn select_for<'a>(
     selectors: impl Iterator<Item = &'a str>,
 ) -> Result<BTreeSet<HostId>, Problem> {
     let mut all = BTreeSet::new();
-    for selector in selectors {
-        let (mut named, mut conditions) = (Vec::new(), Vec::<(&str, Vec<&str>)>::new());
-        for part in selector.split(',').map(str::trim) {
-            match (part.split_once('='), conditions.last_mut()) {
-                (Some((name, value)), _) => conditions.push((name, vec![value])),
-                (None, Some((_, values))) => values.push(part),
-                (None, None) => named.push(lookup::host(fleet, part)?),
-            }
-        }
-        if conditions.is_empty() {
+    for text in selectors {
+        let names = text.split(',').map(str::trim).take_while(|it| selector::is_name(it));
+        let named = names.map(|it| lookup::host(fleet, it)).collect::<Result<Vec<_>, _>>()?;
+        let Some(conditions) = text.splitn(named.len() + 1, ',').nth(named.len()) else {
             all.extend(named.iter().map(|host| host.id));
             continue;
-        }
+        };
+        let visible = || fleet.hosts().filter(|host| fleet.allows_cluster(owner, host.cluster));
+        let terms = selector::parse(conditions).or_else(|error| {
+            // An unusual value needs no quotes if it is a host's.
+            let literal = conditions.split_once('=');
+            let (label, value) = literal
+                .filter(|(name, value)| visible().any(|it| has(fleet, it, name, Some(value))))
+                .ok_or_else(|| Problem::not_found(error))?;
+            let (label, values) = (label.to_owned(), vec![value.to_owned()]);
+            Ok::<_, Problem>(vec![TermView::In { label, values }])
+        })?;
         let candidates = if named.is_empty() { fleet.hosts().collect() } else { named };
         let matches = |host: &&Host| {
             fleet.allows_cluster(owner, host.cluster)
-                && conditions
-                    .iter()
-                    .all(|(name, values)| values.iter().any(|it| has(fleet, host, name, it)))
+                && terms.iter().all(|term| {
+                    let (is_wanted, label, values) = parts(term);
+                    values.into_iter().any(|it| has(fleet, host, label, it)) == is_wanted
+                })
         };
         let found: Vec<&Host> = candidates.into_iter().filter(matches).collect();
-        // A mistyped value must not silently leave a rack out of a drain.
-        let is_matched = |name, value| found.iter().any(|host| has(fleet, host, name, value));
-        let mut pairs =
-            conditions.iter().flat_map(|(name, values)| values.iter().map(move |it| (*name, *it)));
-        if let Some((name, value)) = pairs.find(|(name, value)| !is_matched(name, value)) {
-            let part =
-                if found.is_empty() { selector.to_owned() } else { format!("{name}={value}") };
-            return Err(Problem::not_found(format!(
-                "no host matches `{part}`; write names, or conditions on fault domains, labels and \
-                 the cluster, such as rack=r1,r2,cluster=east"
-            )));
+        if found.is_empty() {
+            return Err(no_match(text));
+        }
+        // A mistyped value must neither leave a rack out of a drain, nor add one to it.
+        for (is_wanted, label, values) in terms.iter().map(parts) {
+            let is_matched = |value| match is_wanted {
+                true => found.iter().any(|host| has(fleet, host, label, value)),
+                false => visible().any(|host| has(fleet, host, label, value)),
+            };
+            if let Some(value) = values.into_iter().find(|it| !is_matched(*it)) {
+                return Err(no_match(
+                    &value.map_or(label.to_owned(), |it| format!("{label}={it}")),
+                ));
+            }
         }
         all.extend(found.iter().map(|host| host.id));
     }
     Ok(all)
 }
 
-fn has(fleet: &Fleet, host: &Host, name: &str, value: &str) -> bool {
-    host.facts.supply.domain.iter().any(|(level, domain)| level == name && domain == value)
-        || host.facts.labels.get(name).is_some_and(|own| own == value)
-        || name == "cluster" && fleet.cluster(host.cluster).is_some_and(|it| it.name == value)
+fn no_match(text: &str) -> Problem {
+    Problem::not_found(format!(
+        "no host matches `{text}`; write names, or conditions on fault domains, labels and the \
+         cluster, such as rack=r1,r2,cluster=east"
+    ))
+}
+
+/// Returns whether a host must have one of the values, the label, and the values. `None` is any value.
+fn parts(term: &TermView) -> (bool, &str, Vec<Option<&str>>) {
+    let is_wanted = matches!(term, TermView::Exists { .. } | TermView::In { .. });
+    match term {
+        TermView::Exists { label } | TermView::Absent { label } => (is_wanted, label, vec![None]),
+        TermView::In { label, values } | TermView::NotIn { label, values } => {
+            (is_wanted, label, values.iter().map(|it| Some(it.as_str())).collect())
+        }
+    }
+}
+
+fn has(fleet: &Fleet, host: &Host, name: &str, value: Option<&str>) -> bool {
+    let is_value = |own: &str| value.is_none_or(|it| it == own);
+    host.facts.supply.domain.iter().any(|(level, domain)| level == name && is_value(domain))
+        || host.facts.labels.get(name).is_some_and(|own| is_value(own))
+        || name == "cluster" && fleet.cluster(host.cluster).is_some_and(|it| is_value(&it.name))
 }

@@ -174,7 +174,7 @@ pub const BATCH_MAX: u32 = 4096;
 pub const HOLD_MAX: u64 = 10 * 366 * 86_400;
 pub const HOSTS_MAX: u32 = 64;
 /// Pattern for a host selector: names such as `h1,h2`, or conditions such as `zone=a,rack=r1,r2`.
-pub const HOSTS: &str = "^[A-Za-z0-9_][ -~]*$";
+pub const HOSTS: &str = "^[A-Za-z0-9_!][ -~]*$";
 /// Maximum number of per-host reasons in the explanation of a refused placement.
 pub const EXPLAIN_MAX: u32 = 1000;
 /// Maximum number of additional identical VMs up to which a capacity query may count.

@@ -80,7 +80,9 @@ pub enum WhatIf {
 pub async fn capacity(mut arguments: CapacityArguments) -> Result<()> {
     let mut options = CapacityOptions::default();
     (options.exact, options.lose) = (arguments.exact, arguments.lose);
-    options.hosts.extend(arguments.demand.host.take_if(|host| host.contains(['=', ','])));
+    options
+        .hosts
+        .extend(arguments.demand.host.take_if(|host| !berth_model::selector::is_name(host)));
     let request = CapacityRequest {
         request: PlacementItem {
             demand: arguments.demand.request(),
