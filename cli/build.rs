@@ -14,6 +14,8 @@ const SOURCES: [&str; 6] =
     ["guest/src", "guest/Cargo.toml", "model/src", "wire/src", "node/tar/src", "Cargo.lock"];
 
 fn main() -> Result<(), Box<dyn Error>> {
+    // `cli/client` compiles the same sources without this.
+    println!("cargo::rustc-cfg=server");
     println!("cargo::rerun-if-env-changed=BERTH_AGENT");
     let out = PathBuf::from(env::var_os("OUT_DIR").ok_or("Cargo has not set OUT_DIR")?);
     let agent = match env::var("BERTH_AGENT") {

@@ -140,7 +140,9 @@ fn anonymous_caller_reaches_only_public_operations() {
             }
         }
         open.sort();
-        assert_eq!(open, ["checkJoin", "getAuthority", "getHealth", "getReadiness", "join"]);
+        let public =
+            "checkJoin finishSignIn getAuthority getHealth getReadiness getSignIn join startSignIn";
+        assert_eq!(open.join(" "), public);
     });
 }
 

@@ -7,7 +7,10 @@ use std::fmt::Write as _;
 
 /// The commands that are not nouns. Every visible subcommand is in exactly one of these groups or a noun.
 const COMMANDS: &[(&str, &[&str])] = &[
-    ("Set up", &["init", "join", "readdress", "context", "doctor", "assets", "up", "down"]),
+    (
+        "Set up",
+        &["login", "context", "init", "join", "readdress", "doctor", "assets", "up", "down"],
+    ),
     ("Inspect", &["status", "ui", "events", "audit", "monitoring", "support-bundle"]),
     ("Any kind", &["get", "describe", "delete", "apply", "export"]),
     ("Projects", &["compose", "files"]),
@@ -55,28 +58,39 @@ fn command_groups() -> impl Iterator<Item = Group> {
 
 /// Replaces clap's flat list of subcommands, as the command line `words` asks.
 pub fn with_template(command: Command, words: &[OsString]) -> Command {
-    let template =
-        if matches!(words, [_, only] if only == "help") { full(&command) } else { summary() };
+    let template = if matches!(words, [_, only] if only == "help") {
+        full(&command)
+    } else {
+        summary(&command)
+    };
     command.help_template(template)
 }
 
-fn summary() -> String {
-    let line = |(title, names): Group| format!("  {title:11}{}\n", names.join(", "));
+/// Leaves out the commands that this build lacks.
+fn present(command: &Command, (title, mut names): Group) -> Option<Group> {
+    names.retain(|it| command.find_subcommand(it).is_some());
+    (!names.is_empty()).then_some((title, names))
+}
+
+fn summary(command: &Command) -> String {
+    let line = |group| {
+        present(command, group).map(|(title, names)| format!("  {title:11}{}\n", names.join(", ")))
+    };
     format!(
         "{{about-with-newline}}\n\
          {{usage-heading}} berth NOUN VERB, such as `berth host list`, or berth COMMAND\n\n\
          Nouns, with the verbs list, show and delete, and their own:\n{}\
          Other commands:\n{}\n\
          `berth help` describes them all, and `berth help host` lists a noun's verbs.\n",
-        noun_groups().map(line).collect::<String>(),
-        command_groups().map(line).collect::<String>(),
+        noun_groups().filter_map(line).collect::<String>(),
+        command_groups().filter_map(line).collect::<String>(),
     )
 }
 
 fn full(command: &Command) -> String {
     let width = groups().flat_map(|(_, names)| names).map(str::len).max().unwrap_or_default();
     let mut list = String::new();
-    for (title, names) in groups() {
+    for (title, names) in groups().filter_map(|it| present(command, it)) {
         // Separate the groups of subcommands by a line that holds one space, because scripts that
         // parse the help take an empty line as the end of the command list.
         let _ = writeln!(list, " \n {title}");

@@ -1,20 +1,25 @@
 //! The `berth` binary: parses the command line and runs one subcommand.
 //!
 //! Subcommands start the daemons, set up and check machines, run a local cell, and call `/v1`.
-//! Scheduling decisions are made in other crates.
+//! Scheduling decisions are made in other crates. `cli/client` builds the same sources without `cfg(server)`.
 
+mod contexts;
+#[cfg(server)]
 mod daemon;
+#[cfg(server)]
 mod doctor;
 mod grammar;
 mod help;
 mod project;
+#[cfg(server)]
+mod server;
+#[cfg(server)]
 mod setup;
 mod verbs;
 
 use anyhow::Result;
 use berth_cli_base::logging::LogFormat;
 use clap::{Parser, Subcommand};
-use std::path::PathBuf;
 use std::process::ExitCode;
 
 #[cfg(feature = "jemalloc")]
@@ -34,38 +39,18 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    Init(Box<setup::init::Arguments>),
-    Join(Box<setup::join::Arguments>),
-    Readdress(setup::readdress::Arguments),
-    Doctor(doctor::Arguments),
+    #[cfg(server)]
+    #[command(flatten)]
+    Server(server::Verb),
+    Login(contexts::login::Arguments),
     Context {
         #[command(subcommand)]
-        verb: setup::context::Verb,
+        verb: contexts::Verb,
     },
-    Assets(setup::assets::Arguments),
-    SecretKey {
-        #[command(subcommand)]
-        verb: setup::secret_key::Verb,
-    },
-    Up(berth_local_cell::arguments::UpArguments),
-    Down(berth_local_cell::arguments::DownArguments),
-    /// Run a scheduler replica.
-    Scheduler(daemon::Arguments),
-    /// Run the node, the agent of a host.
-    Node(daemon::Arguments),
-    /// Run the keeper, the fencing agent of a host.
-    Keeper(daemon::Arguments),
-    /// Run the switch, which connects a host's container VMs.
-    Switch(daemon::Arguments),
     Status(verbs::inspect::status::Arguments),
     Get(Box<verbs::get::Arguments>),
     Describe(verbs::inspect::describe::Arguments),
     Ui(verbs::inspect::ui::Arguments),
-    SupportBundle(verbs::inspect::bundle::Arguments),
-    Monitoring {
-        #[command(subcommand)]
-        verb: verbs::monitoring::Verb,
-    },
     Explain(Box<verbs::placement::explain::Arguments>),
     Run(Box<verbs::container::run::Arguments>),
     Logs(verbs::container::logs::Arguments),
@@ -124,9 +109,6 @@ enum Verb {
     Export(verbs::settings::ExportArguments),
     Events(verbs::events::Arguments),
     Audit(verbs::audit::Arguments),
-    Backup(verbs::cell::backup::BackupArguments),
-    Restore(verbs::cell::restore::RestoreArguments),
-    Recover(verbs::cell::restore::RecoverArguments),
     Risk {
         #[command(subcommand)]
         verb: verbs::inspect::risks::Verb,
@@ -181,10 +163,6 @@ enum Verb {
         #[command(subcommand)]
         verb: verbs::cell::replica::Verb,
     },
-    Config {
-        #[command(subcommand)]
-        verb: ConfigVerb,
-    },
     Ca {
         #[command(subcommand)]
         verb: verbs::auth::ca::Verb,
@@ -197,81 +175,25 @@ enum Verb {
         #[command(subcommand)]
         verb: verbs::auth::user::Verb,
     },
-    #[cfg(feature = "bench")]
-    Bench {
-        #[command(subcommand)]
-        case: verbs::bench::Case,
-    },
-    #[cfg(feature = "bench")]
-    Simulate {
-        #[command(subcommand)]
-        case: verbs::simulate::Case,
-    },
-    /// Run benchmarks and simulators (not included in this build).
-    #[cfg(not(feature = "bench"))]
-    #[command(visible_alias = "simulate")]
-    Bench {
-        #[arg(trailing_var_arg = true, allow_hyphen_values = true, hide = true)]
-        arguments: Vec<std::ffi::OsString>,
-    },
     /// Print a shell completion script.
     Completions {
         /// Shell to generate the script for.
         shell: clap_complete::Shell,
     },
-    /// Write the man pages to a directory.
-    #[command(hide = true)]
-    ManPages {
-        /// Output directory.
-        directory: PathBuf,
-    },
-    /// Print the OpenAPI document of `/v1`.
-    #[command(hide = true)]
-    Openapi,
-    /// Drain this host at shutdown (run by berth-shutdown.service).
-    #[command(hide = true)]
-    ShutdownHook {
-        /// Flush and power off the VMs that are left. The node must have stopped.
-        #[arg(long)]
-        flush: bool,
-        /// Configuration file of the node.
-        #[arg(long, value_name = "FILE")]
-        config: PathBuf,
-    },
     /// Print the version and architecture.
     Version,
 }
 
-#[derive(Debug, Subcommand)]
-enum ConfigVerb {
-    /// Validate a configuration file.
-    ///
-    /// Reads the file as the daemon would, including overrides from the environment.
-    #[command(after_help = "Examples:\n  \
-        berth config check --role node /etc/berth/node.toml")]
-    Check {
-        /// Daemon that the file configures.
-        #[arg(long, value_enum)]
-        role: berth_cli_base::config::Role,
-        /// Configuration file (TOML).
-        file: PathBuf,
-        /// Override a key, as `section.key=value` (repeatable).
-        #[arg(long, value_name = "KEY=VALUE")]
-        set: Vec<String>,
-    },
-    /// Print an example configuration that documents every key.
-    #[command(after_help = "Examples:\n  \
-        berth config example --role node")]
-    Example {
-        /// Daemon that the file configures.
-        #[arg(long, value_enum)]
-        role: berth_cli_base::config::Role,
-    },
-}
-
 fn main() -> ExitCode {
-    let grammar::Invocation { arguments, first_word } =
-        grammar::parse(std::env::args_os()).unwrap_or_else(|error| error.exit());
+    let grammar::Invocation { arguments, first_word } = grammar::parse(std::env::args_os())
+        .unwrap_or_else(|error| {
+            if !cfg!(server) && error.kind() == clap::error::ErrorKind::InvalidSubcommand {
+                berth_cli_base::progress::line(
+                    "berth: this client-only build lacks the commands for a cell's machines",
+                );
+            }
+            error.exit()
+        });
     // The HTTP client needs a process-wide crypto provider; berth's own TLS configs specify theirs
     // explicitly. This fails only if a provider is already installed.
     let _set = rustls::crypto::ring::default_provider().install_default();
@@ -285,42 +207,13 @@ fn main() -> ExitCode {
     }
 }
 
-impl Verb {
-    /// Returns true if the subcommand writes cell state, which contains container secrets and must
-    /// not be readable by other users.
-    fn keeps_secrets(&self) -> bool {
-        matches!(self, Verb::Scheduler(_) | Verb::Backup(_) | Verb::Restore(_) | Verb::Recover(_))
-    }
-}
-
 fn run(arguments: Arguments) -> Result<()> {
     let log_format = arguments.log_format;
-    // Daemons log their activity. Other commands print their own output and log only warnings and
-    // errors.
     let start_logging = |filter| berth_cli_base::logging::start(log_format, filter);
-    if arguments.verb.keeps_secrets() {
-        rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
-    }
     match arguments.verb {
-        Verb::Scheduler(arguments) => daemon::run(daemon::scheduler::run, arguments, log_format),
-        Verb::Node(arguments) => daemon::run(daemon::node::run, arguments, log_format),
-        Verb::Keeper(arguments) => daemon::run(daemon::keeper::run, arguments, log_format),
-        Verb::Switch(arguments) => daemon::run(daemon::switch::run, arguments, log_format),
-        Verb::Up(arguments) => {
-            start_logging("warn")?;
-            if arguments.own_session {
-                daemon::create_session()?;
-            }
-            actix_rt::System::new().block_on(berth_local_cell::up(
-                arguments,
-                log_format,
-                setup::assets::for_up,
-            ))
-        }
-        Verb::Down(arguments) => {
-            start_logging("warn")?;
-            actix_rt::System::new().block_on(berth_local_cell::down::down(arguments))
-        }
+        #[cfg(server)]
+        Verb::Server(command) => server::run(command, log_format),
+        Verb::Login(arguments) => verb(start_logging("warn"), contexts::login::run(arguments)),
         Verb::Files { verb } => project::files::run(verb),
         Verb::Compose(arguments) => project::compose::run(arguments),
         Verb::Pod { verb } => project::pod::run(verb),
@@ -332,15 +225,6 @@ fn run(arguments: Arguments) -> Result<()> {
             verb(start_logging("warn"), verbs::inspect::describe::run(arguments))
         }
         Verb::Ui(arguments) => verb(start_logging("warn"), verbs::inspect::ui::run(arguments)),
-        Verb::SupportBundle(arguments) => {
-            verb(start_logging("warn"), verbs::inspect::bundle::run(arguments))
-        }
-        Verb::Monitoring { verb: subcommand } => {
-            verb(start_logging("warn"), verbs::monitoring::run(subcommand))
-        }
-        Verb::Openapi => {
-            verbs::output::structured(verbs::output::Format::Json, &berth_api::v1::document()?)
-        }
         Verb::Explain(arguments) => {
             verb(start_logging("warn"), verbs::placement::explain::run(*arguments))
         }
@@ -411,17 +295,6 @@ fn run(arguments: Arguments) -> Result<()> {
         Verb::Apply(arguments) => verb(start_logging("warn"), verbs::settings::apply(arguments)),
         Verb::Export(arguments) => verb(start_logging("warn"), verbs::settings::export(arguments)),
         Verb::Events(arguments) => verb(start_logging("warn"), verbs::events::run(arguments)),
-        Verb::Backup(arguments) => {
-            verb(start_logging("warn"), verbs::cell::backup::backup(arguments))
-        }
-        Verb::Restore(arguments) => {
-            start_logging("warn")?;
-            verbs::cell::restore::restore(arguments)
-        }
-        Verb::Recover(arguments) => {
-            start_logging("warn")?;
-            verbs::cell::restore::recover(arguments)
-        }
         Verb::Risk { verb: risk } => verb(start_logging("warn"), verbs::inspect::risks::run(risk)),
         Verb::Hold { verb: hold } => verb(start_logging("warn"), verbs::cell::hold::run(hold)),
         Verb::ReplacedDisk { verb: disk } => {
@@ -453,39 +326,13 @@ fn run(arguments: Arguments) -> Result<()> {
         Verb::Replica { verb: replica } => {
             verb(start_logging("warn"), verbs::cell::replica::run(replica))
         }
-        Verb::Config { verb: ConfigVerb::Check { role, file, set } } => {
-            role.check(&file, &set)?;
-            verbs::output::line(&format!("{} is a valid {role} configuration", file.display()))
-        }
-        Verb::Config { verb: ConfigVerb::Example { role } } => verbs::output::text(role.example()),
         Verb::Ca { verb: subcommand } => {
             verb(start_logging("warn"), verbs::auth::ca::run(subcommand))
         }
         Verb::Token { verb: token } => verb(start_logging("warn"), verbs::auth::token::run(token)),
-        Verb::Init(arguments) => verb(start_logging("warn"), setup::init::run(*arguments)),
-        Verb::Join(arguments) => verb(start_logging("warn"), setup::join::run(*arguments)),
-        Verb::Doctor(arguments) => verb(start_logging("warn"), doctor::run(arguments)),
-        Verb::Context { verb: context } => {
-            verb(start_logging("warn"), setup::context::run(context))
-        }
-        Verb::Readdress(arguments) => verb(start_logging("warn"), setup::readdress::run(arguments)),
+        Verb::Context { verb: context } => verb(start_logging("warn"), contexts::run(context)),
         Verb::User { verb: user } => verb(start_logging("warn"), verbs::auth::user::run(user)),
-        Verb::SecretKey { verb } => setup::secret_key::run(verb),
-        Verb::Assets(arguments) => setup::assets::run(&arguments),
-        Verb::ShutdownHook { config, flush } => {
-            verb(start_logging("warn"), setup::shutdown::run(&config, flush))
-        }
-        Verb::Completions { shell } => setup::manual::completions(grammar::command(), shell),
-        Verb::ManPages { directory } => setup::manual::man_pages(grammar::command(), &directory),
-        #[cfg(feature = "bench")]
-        Verb::Bench { case } => verb(start_logging("warn"), verbs::bench::run(case)),
-        #[cfg(feature = "bench")]
-        Verb::Simulate { case } => verb(start_logging("off"), verbs::simulate::run(case)),
-        #[cfg(not(feature = "bench"))]
-        Verb::Bench { .. } => anyhow::bail!(
-            "this build has no benchmarks or simulators; `cargo build --release --package berth` \
-             builds target/release/berth with them"
-        ),
+        Verb::Completions { shell } => completions(shell),
         Verb::Version => verbs::output::line(&version()),
     }
 }
@@ -500,8 +347,15 @@ fn exit_with(code: i32) -> ! {
     std::process::exit(u8::try_from(code).unwrap_or(u8::MAX).into())
 }
 
+fn completions(shell: clap_complete::Shell) -> Result<()> {
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut grammar::command(), "berth", &mut script);
+    verbs::output::text(&String::from_utf8_lossy(&script))
+}
+
 fn version() -> String {
-    format!("berth {} ({})", env!("CARGO_PKG_VERSION"), std::env::consts::ARCH)
+    let kind = if cfg!(server) { "" } else { ", client only" };
+    format!("berth {} ({}{kind})", env!("CARGO_PKG_VERSION"), std::env::consts::ARCH)
 }
 
 // These tests need the `bench` feature, because the manual also describes the benchmark commands.

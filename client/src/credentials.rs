@@ -2,9 +2,11 @@
 
 use crate::{Client, ClientError, RequestKind, WriteOptions, options::segment, response::read};
 use berth_model::view::{
-    CertificateRequest, CertificateView, CredentialsView, JoinCheckRequest, JoinCheckView,
-    MonitorRevocationRequest, MonitorRevocationView, NewTokenView, RemovedUserView,
-    RevocationRequest, RevocationView, SigningRequest, SigningView, TokenRequest, WithWarning,
+    CallerCertificateRequest, CertificateRequest, CertificateView, CredentialsView,
+    JoinCheckRequest, JoinCheckView, MonitorRevocationRequest, MonitorRevocationView, NewTokenView,
+    RemovedUserView, RevocationRequest, RevocationView, SignInRequest, SignInStartRequest,
+    SignInStartView, SignInView, SignedInView, SigningRequest, SigningView, TokenRequest,
+    WithWarning,
 };
 use reqwest::Method;
 
@@ -45,6 +47,45 @@ impl Client {
             None::<&()>,
         )
         .await
+    }
+
+    /// Lets a removed user sign in again.
+    pub async fn allow_user(&self, name: &str) -> Result<(), ClientError> {
+        let path = format!("/v1/users/{}/allow", segment(name));
+        self.write(Method::POST, &path, &WriteOptions::NONE, None::<&()>).await
+    }
+
+    pub async fn sign_in_facts(&self) -> Result<SignInView, ClientError> {
+        self.get("/v1/sign-in", &[]).await
+    }
+
+    pub async fn start_sign_in(
+        &self,
+        request: &SignInStartRequest,
+    ) -> Result<SignInStartView, ClientError> {
+        self.post_idempotent("/v1/sign-in/start", request).await
+    }
+
+    pub async fn finish_sign_in(
+        &self,
+        request: &SignInRequest,
+    ) -> Result<SignedInView, ClientError> {
+        self.post_once("/v1/sign-in", request).await
+    }
+
+    /// Returns a short-lived token with the rights of this client's certificate.
+    pub async fn caller_token(&self) -> Result<NewTokenView, ClientError> {
+        read(self.send(RequestKind::NonIdempotent, "/v1/caller/token", |it| it).await?).await
+    }
+
+    /// Returns a client certificate that stands for this client's token.
+    pub async fn caller_certificate(
+        &self,
+        signing_request: String,
+    ) -> Result<CertificateView, ClientError> {
+        let mut request = CallerCertificateRequest::default();
+        request.signing_request = signing_request;
+        self.post_idempotent("/v1/caller/certificate", &request).await
     }
 
     /// Without `holder`, the token belongs to the caller.

@@ -83,7 +83,7 @@ impl ClientError {
     }
 
     /// Returns the HTTP status of an error response.
-    pub(crate) fn status(&self) -> Option<u16> {
+    pub fn status(&self) -> Option<u16> {
         if let ClientError::Status { status, .. } = self {
             return Some(*status);
         }

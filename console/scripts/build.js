@@ -9,7 +9,7 @@ import openapiTypes, { astToString } from "openapi-typescript";
 const SCHEMAS = `AdviceView AvailabilityView CallerView CellPlanView ClusterView ContainerVmView DatastoreView EndpointNetworkView
   EndpointView EventPageView HostDrainView HostView ImageView IncidentView LogLineView MapHostView MigrationsView
   OverviewView PlacementReasonsView PodView PreviewRequest PreviewView ProblemView ProtectionView PullProgressView ReplicasView RisksView RollingView RuleView SampleView
-  ServiceView TaskView VolumeView WhatIfView`;
+  ServiceView SignInStartView SignInView SignedInView TaskView VolumeView WhatIfView`;
 
 /** @param {string} file @param {string} content */
 function emit(file, content) {

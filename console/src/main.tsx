@@ -1,25 +1,13 @@
-// The entry point: reads the token from a `berth ui` link or the sign-in form, then renders the console.
+// The entry point: renders the sign-in page, or the console once there is a token.
 import { type JSX, render } from "preact";
 import { useEffect } from "preact/hooks";
-import { type Api, setToken, signOutReason, token } from "./api";
-import { sentence } from "./format";
+import { type Api, token } from "./api";
 import { follow, useData } from "./live";
 import { Caller } from "./session";
 import { Shell } from "./shell";
+import { SignIn, returnFromProvider, takeTokenFromLink } from "./sign-in";
 import { useStore } from "./store";
-import { Loaded, Notice } from "./ui/basics";
-
-function signIn(text: string): void {
-  if (/^berth-[0-9a-f]{32}-[0-9a-f]{64}$/i.test(text)) setToken(text);
-  else signOutReason.set("this is not an API token, which starts with berth-");
-}
-
-function takeTokenFromLink(): void {
-  const linkToken = new URLSearchParams(location.hash.slice(1)).get("token");
-  if (linkToken === null) return;
-  history.replaceState(null, "", location.pathname + location.search);
-  signIn(linkToken);
-}
+import { Loaded } from "./ui/basics";
 
 function App(): JSX.Element {
   const current = useStore(token);
@@ -36,23 +24,7 @@ function SignedIn(): JSX.Element {
   return <Loaded from={caller}>{(view) => <Caller.Provider value={view}><Shell caller={view} /></Caller.Provider>}</Loaded>;
 }
 
-function SignIn(): JSX.Element {
-  const reason = useStore(signOutReason);
-  const submit = (event: JSX.TargetedSubmitEvent<HTMLFormElement>) => {
-    event.preventDefault();
-    signIn(String(new FormData(event.currentTarget).get("token")).trim());
-  };
-  return (
-    <form class="card sign-in" onSubmit={submit}>
-      <h1 class="brand"><img src="/ui/icon.svg" alt="" width="32" height="32" />Sign in to berth</h1>
-      {reason && <Notice tone="bad">{sentence(reason)}</Notice>}
-      <label class="field">Token<input name="token" type="password" autocomplete="off" required autofocus /></label>
-      <button class="primary">Sign in</button>
-      <p class="muted">Run <code>berth ui</code> to open the console signed in, or get a token from <code>berth token create</code>.</p>
-    </form>
-  );
-}
-
+returnFromProvider();
 takeTokenFromLink();
 addEventListener("hashchange", takeTokenFromLink);
 render(<App />, document.body.appendChild(document.createElement("div")));

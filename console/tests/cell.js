@@ -10,6 +10,7 @@ import { useFilesFromDisk } from "./browser.js";
 const PORT_BASE = 28100;
 const DOCKER = `http://127.0.0.1:${PORT_BASE + 11}`;
 export const API = `http://127.0.0.1:${PORT_BASE + 1}`;
+export const ISSUER = `http://127.0.0.1:${PORT_BASE + 99}`;
 export const MARKUP = `<img src=x onerror="document.title='hacked'">`;
 
 const WORKLOAD = {
@@ -100,7 +101,7 @@ export const test = base.extend({
     await useFilesFromDisk(context);
     page.on("pageerror", (error) => problems.push(error.stack));
     page.on("console", (message) => /Content Security|Trusted/.test(message.text()) && problems.push(message.text()));
-    page.on("request", (request) => !request.url().startsWith(API) && problems.push(request.url()));
+    page.on("request", (request) => ![API, ISSUER].some((it) => request.url().startsWith(it)) && problems.push(request.url()));
     await use(page);
     expect(problems).toEqual([]);
   },

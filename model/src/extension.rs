@@ -5,6 +5,7 @@
 
 use crate::Resources;
 use crate::auth::credentials::{Certificates, Signing};
+use crate::auth::sign_in::{Accounts, SignIn};
 use crate::cell_balancing::CellBalancing;
 use crate::container::disk_limits::DiskLimits;
 use crate::feature_level::FeatureLevel;
@@ -151,6 +152,8 @@ settings! {
     Restoring(Arc<(Timestamp, RestoreSource)>): SAFEGUARDS for [Record::Volume(_)];
     /// A restore of several volumes has replaced the data of another one, but not of this one.
     Unrestored: SAFEGUARDS for [Record::Volume(_)];
+    SignIn(Arc<SignIn>): SAFEGUARDS for [Record::Cell];
+    Accounts(Arc<Accounts>): SAFEGUARDS for [Record::Cell];
 }
 
 impl Setting {
@@ -331,6 +334,14 @@ impl Extension {
 
     pub fn clock_jump(&self) -> ClockJump {
         value!(self, ClockJump).copied().unwrap_or_default()
+    }
+
+    pub fn sign_in(&self) -> Option<&SignIn> {
+        value!(self, SignIn).map(AsRef::as_ref)
+    }
+
+    pub fn accounts(&self) -> Option<&Accounts> {
+        value!(self, Accounts).map(AsRef::as_ref)
     }
 
     pub fn signing(&self) -> Option<&Signing> {

@@ -55,6 +55,8 @@ pub enum SchedulerProblem {
     ControllerPanicked(String),
     /// The host is connected, but the Docker sockets of its containers cannot be reached.
     SocketsUnserved(HostId),
+    /// The certificate in `public_tls` needs attention, for this reason.
+    PublicCertificate(String),
 }
 
 /// The largest recent step of the cell's time. It was a wrong clock if the time later returns into it.

@@ -21,6 +21,7 @@ fn installed_cell_outlives_each_of_its_machines() {
     let (_claims, cell) = (Claims::begin(), &Machines::create("in", 61, 4));
     install(cell);
     remove_user(cell);
+    log_in(cell);
     ALL.into_iter().for_each(|n| lose_and_reinstall(cell, n));
     ALL.into_iter().for_each(|n| readdress(cell, n));
     cut_all_power(cell);
@@ -105,6 +106,86 @@ fn remove_user(cell: &Machines) {
     ] {
         cell.until(LAPTOP, &format!("berth audit -n 1000 | grep '{entry}'"));
     }
+}
+
+/// Signs a certificate for `*.corp.example` with the serial number `$1`.
+const SIGN: &str = "sign() { openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 90 -subj /CN=berth \
+    -addext subjectAltName=DNS:*.corp.example -addext basicConstraints=CA:FALSE -set_serial $1 \
+    -CA $COMMON/corp.pem -CAkey $COMMON/corp.key -keyout /etc/berth/public.key -out /etc/berth/public.pem; }";
+/// Starts a command of a user who has nothing yet, on a machine that trusts the company's CA.
+const DANA: &str =
+    "export HOME=/var/lib/home/dana SSL_CERT_FILE=$COMMON/corp.pem; unset DOCKER_CONFIG";
+
+fn log_in(cell: &Machines) {
+    claim("a company's certificate serves both APIs under its name, and is reloaded");
+    let dana = |line: &str| cell.run(LAPTOP, &format!("{DANA}; {line}"));
+    let as_dana = |line: &str| cell.ok(LAPTOP, &format!("{DANA}; {line}"));
+    let serves = |serial: u8| {
+        for port in [7101, 2376] {
+            let connect =
+                format!("openssl s_client -connect berth.corp.example:{port} < /dev/null");
+            cell.until(
+                LAPTOP,
+                &format!("{connect} | openssl x509 -noout -serial | grep =0{serial}$"),
+            );
+        }
+    };
+    cell.ok(LAPTOP, "echo 10.84.61.1 berth.corp.example >> /etc/hosts");
+    cell.ok(1, "openssl req -x509 -newkey ed25519 -nodes -subj /CN=corp -keyout $COMMON/corp.key -out $COMMON/corp.pem");
+    cell.ok(1, &format!("{SIGN}; sign 1"));
+    let section =
+        r#"[public_tls]\ncertificate = "/etc/berth/public.pem"\nkey = "/etc/berth/public.key""#;
+    cell.ok(1, &format!("echo -e '{section}' >> /etc/berth/scheduler.toml; systemctl restart berth-scheduler.service"));
+    serves(1);
+    cell.ok(1, "cp $COMMON/corp.key /etc/berth/public.key");
+    cell.until(LAPTOP, "berth status --api https://berth.corp.example:7101 | grep 'public certificate.*does not match'");
+    serves(1);
+    cell.ok(1, &format!("{SIGN}; sign 2"));
+    serves(2);
+
+    claim("a login sets up both programs with the rights of its token, and ends with it");
+    cell.ok(LAPTOP, "umask 077; for role in operator viewer; do berth token create $role --role $role --endpoint default --holder dana > $COMMON/$role; done");
+    as_dana("berth login berth.corp.example --token-file $COMMON/operator");
+    as_dana(
+        "docker network create danas; docker ps | grep web; berth get container-vms | grep web; berth ui --no-browser",
+    );
+    refused(&dana("berth get hosts"), "your own endpoint");
+    let by_address = "berth login 10.84.61.2 --name second --token-file $COMMON/viewer";
+    refused(&dana(&format!("{by_address} < /dev/null")), "--fingerprint");
+    refused(
+        &dana(&format!("{by_address} --fingerprint {}", "0".repeat(64))),
+        "another fingerprint",
+    );
+    let digest = "$(openssl x509 -noout -fingerprint -sha256 -in $COMMON/ca.pem | cut -d= -f2)";
+    as_dana(&format!(
+        "{by_address} --fingerprint {digest}; berth context list | grep 'second \\*'"
+    ));
+    refused(&dana("docker network rm danas"), "a viewer");
+    as_dana("berth context use berth.corp.example; docker network rm danas");
+    cell.ok(LAPTOP, "berth token revoke viewer");
+    refused(&dana("docker -c second ps"), "revoked");
+
+    claim("an imported context serves `berth` and the console, until its user is removed");
+    cell.ok(2, "berth context create --user dana --file $COMMON/dana.tar");
+    as_dana(
+        "berth context use default; docker context import own $COMMON/dana.tar; docker context use own",
+    );
+    let link = as_dana("berth get container-vms | grep -q web; berth ui --no-browser");
+    let console =
+        format!("berth get container-vms --token {}", link.rsplit('=').next().expect("a token"));
+    as_dana(&console);
+    cell.ok(LAPTOP, "berth ca revoke --role client --id dana");
+    refused(&cell.run(LAPTOP, &console), "revoked");
+    cell.ok(LAPTOP, "berth user delete dana");
+    refused(&dana("docker -c berth.corp.example ps"), "revoked");
+    refused(&dana("berth status --context berth.corp.example"), "revoked");
+    assert_eq!(
+        as_dana(
+            "berth context delete own second berth.corp.example > /dev/null; docker context ls -q"
+        ),
+        "default"
+    );
+    await_health(cell);
 }
 
 fn lose_and_reinstall(cell: &Machines, n: usize) {

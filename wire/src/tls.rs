@@ -9,6 +9,7 @@
 //! installs a renewed certificate.
 
 mod own_certificate;
+mod public_certificate;
 mod revoked;
 mod server_verifier;
 mod trust;
@@ -36,6 +37,7 @@ pub use crate::identity::{Identity, IdentityError, Peer, Role};
 use crate::keepalive;
 use crate::link::{Link, LinkError};
 use own_certificate::OwnCertificate;
+use public_certificate::ApiCertificates;
 pub(crate) use revoked::RevocationCheck;
 pub use revoked::Revoked;
 pub use server_verifier::{AnyCertificate, CertificatePolicy, ServerVerifier};
@@ -102,6 +104,10 @@ pub enum TlsError {
         #[source]
         source: rustls::server::VerifierBuilderError,
     },
+    #[error("{path} {reason}")]
+    Public { path: PathBuf, reason: &'static str },
+    #[error("expected certificates in PEM")]
+    NotPem,
 }
 
 /// A process's TLS credentials and configurations for connecting to and accepting peers of its
@@ -206,13 +212,17 @@ impl Tls {
 
     /// Returns a configuration for HTTP servers where a client certificate is optional, because
     /// clients may present other credentials after connecting. A client that presents a certificate
-    /// must have a role in `allow`, or the handshake fails.
+    /// must have a role in `allow`, or the handshake fails. It also serves the
+    /// [public certificate](Self::load_public_certificate).
     pub fn server_config_asking(
         &self,
         allow: &[Role],
     ) -> Result<Arc<rustls::ServerConfig>, LinkError> {
-        let config = self.inner.material.server_config(allow, ClientVerifier::Any);
-        config.map(Arc::new).map_err(LinkError::Tls)
+        let material = &self.inner.material;
+        let mut config =
+            material.server_config(allow, ClientVerifier::Any).map_err(LinkError::Tls)?;
+        config.cert_resolver = material.api_certificates.clone();
+        Ok(Arc::new(config))
     }
 
     /// Like [`Self::server_config`], but also accepts monitors.
@@ -307,6 +317,7 @@ struct Material {
     identity: Identity,
     issued_at_ms: u64,
     own_certificate: Arc<OwnCertificate>,
+    api_certificates: Arc<ApiCertificates>,
     revoked: watch::Sender<Arc<Revoked>>,
     authorities_pem: String,
     authority_expires_at_ms: u64,
@@ -354,10 +365,14 @@ impl Material {
         client_chain.verify_client_cert(own, &chain[1..], UnixTime::now()).map_err(untrusted)?;
         let key = CertifiedKey::from_der(chain, key, &provider)
             .map_err(|source| TlsError::Refused { path: files.certificate.clone(), source })?;
+        let own_certificate = Arc::new(OwnCertificate::new(key, expires_at_ms));
+        let api_certificates =
+            ApiCertificates::new(own_certificate.clone(), client_chain.root_hint_subjects());
         Ok(Self {
             identity,
             issued_at_ms,
-            own_certificate: Arc::new(OwnCertificate::new(key, expires_at_ms)),
+            own_certificate,
+            api_certificates: Arc::new(api_certificates),
             revoked: watch::Sender::default(),
             authorities_pem,
             authority_expires_at_ms,

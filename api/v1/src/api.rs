@@ -56,6 +56,7 @@ pub struct Api {
     /// Limits concurrent what-if queries, which can take seconds of CPU time.
     pub query_permits: Arc<Semaphore>,
     pub backups: Arc<Semaphore>,
+    pub sign_ins: Arc<Semaphore>,
     pub assessor: Arc<Assessor>,
     /// The OpenAPI document, as JSON.
     pub document: web::Bytes,

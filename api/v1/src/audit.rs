@@ -19,8 +19,15 @@ use percent_encoding::percent_decode_str;
 const LIMIT_DEFAULT: u64 = 100;
 const TEXT: ParameterType = ParameterType::Text { least: 1, most: 255, pattern: "^[!-~]+$" };
 const RESULTS: &[&str] = &["ok", "denied", "throttled", "failed", "interrupted"];
-/// Operations that use POST and change nothing.
-const QUERIES: [&str; 4] = ["/v1/join/check", "/v1/what-if", "/v1/previews", "/v1/capacity"];
+/// Operations that use POST and change nothing. [`finish`] records a sign-in once its user is known.
+const QUERIES: [&str; 6] = [
+    "/v1/join/check",
+    "/v1/what-if",
+    "/v1/previews",
+    "/v1/capacity",
+    "/v1/sign-in/start",
+    "/v1/sign-in",
+];
 
 pub const OPERATIONS: &[Operation] = &[Operation {
     verb: HttpMethod::Get,
@@ -173,7 +180,7 @@ pub fn finish(
     concerned: &ConcernedEndpoint,
     result: &Result<HttpResponse, Problem>,
 ) {
-    if operation.id == "getSigning" && concerned.object.get().is_some() {
+    if ["getSigning", "finishSignIn"].contains(&operation.id) && concerned.object.get().is_some() {
         record.audit(true);
     }
     record.add_object(concerned.object.get().map_or("", String::as_str));

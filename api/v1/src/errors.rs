@@ -60,11 +60,12 @@ pub enum ProblemKind {
     RollCall,
     TimedOut,
     LowSpace,
+    ProviderUnavailable,
 }
 
 impl ProblemKind {
     /// All kinds, sorted by HTTP status.
-    pub const ALL: [ProblemKind; 29] = [
+    pub const ALL: [ProblemKind; 30] = [
         ProblemKind::BadRequest,
         ProblemKind::Unauthenticated,
         ProblemKind::Forbidden,
@@ -92,6 +93,7 @@ impl ProblemKind {
         ProblemKind::Unconfirmed,
         ProblemKind::Ending,
         ProblemKind::RollCall,
+        ProblemKind::ProviderUnavailable,
         ProblemKind::TimedOut,
         ProblemKind::LowSpace,
     ];
@@ -139,6 +141,9 @@ impl ProblemKind {
             ProblemKind::RollCall => {
                 (503, "roll-call", "The restored cell is waiting for its hosts")
             }
+            ProblemKind::ProviderUnavailable => {
+                (503, "provider-unavailable", "The identity provider cannot be used")
+            }
             ProblemKind::TimedOut => (504, "timed-out", "The request timed out"),
             ProblemKind::LowSpace => (507, "low-space", "The schedulers' disk is nearly full"),
         }
@@ -165,6 +170,7 @@ impl ProblemKind {
                 | ProblemKind::Unconfirmed
                 | ProblemKind::Ending
                 | ProblemKind::RollCall
+                | ProblemKind::ProviderUnavailable
         )
     }
 }

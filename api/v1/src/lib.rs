@@ -72,8 +72,10 @@ mod schema;
 mod secrets;
 mod self_service;
 mod services;
+mod sessions;
 mod settings;
 mod show;
+mod sign_in;
 mod signing;
 mod sse;
 mod table;
@@ -106,6 +108,7 @@ const CONCURRENT_QUERIES: usize = 2;
 /// Maximum number of concurrent backup downloads. Each download holds the whole serialized fleet in
 /// memory.
 const CONCURRENT_BACKUPS: usize = 2;
+const CONCURRENT_SIGN_INS: usize = 16;
 
 /// Configuration of the `/v1` server.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -175,6 +178,7 @@ async fn bind(
         streams,
         query_permits,
         backups,
+        sign_ins: Arc::new(Semaphore::new(CONCURRENT_SIGN_INS)),
         assessor: Arc::default(),
         document: table.document_text.clone(),
         tls: tls.clone(),

@@ -85,6 +85,11 @@ fn of_scheduler(fleet: &Fleet, id: u64, problem: &SchedulerProblem) -> Option<Fi
             "repair its `backup.directory`; its log has the error",
         ),
         SchedulerProblem::CertificateExpiring => warning(Some("certificate"), EXPIRES, RENEW),
+        SchedulerProblem::PublicCertificate(why) => warning(
+            Some("certificate"),
+            &format!("needs a new public certificate: {why}"),
+            "renew the files that `public_tls` names",
+        ),
         SchedulerProblem::ClockWrong => warning(
             Some("clock"),
             "has a clock that is over a minute from the cell's time",

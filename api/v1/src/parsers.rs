@@ -32,7 +32,10 @@ fn read<T: DeserializeOwned>(body: &[u8]) -> Result<(), String> {
 }
 
 /// The body deserializer of each operation, by operation id.
-const READERS: [(&str, Reader); 67] = [
+const READERS: [(&str, Reader); 70] = [
+    ("startSignIn", read::<view::SignInStartRequest>),
+    ("finishSignIn", read::<view::SignInRequest>),
+    ("createCallerCertificate", read::<view::CallerCertificateRequest>),
     ("checkJoin", read::<view::JoinCheckRequest>),
     ("setSigning", read::<view::SigningRequest>),
     ("askCapacity", read::<CapacityRequest>),

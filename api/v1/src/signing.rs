@@ -90,6 +90,8 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     view.next_replica = promised.fold(members.free_id(), u64::max);
     view.shares_key = fleet.signing().map(|it| it.shares_key);
     view.dns_name = fleet.signing().and_then(|it| it.dns_name.clone());
+    view.is_dns_name_public =
+        view.dns_name.as_ref().is_some_and(|it| call.api.tls.has_public_certificate_for(it));
     (view.api, view.names) = (urls(&fleet), pki::names_in(&call.api.tls.certificate()));
     let authority = load(&call).await.ok().filter(|it| check_current(&call, it).is_ok());
     view.has_key = authority.is_some();
@@ -190,7 +192,7 @@ async fn load(call: &Call) -> Result<Authority, Problem> {
 }
 
 /// Fails during a CA rotation. The holder of a leaked key could otherwise obtain a certificate that outlasts the old CA.
-fn check_current(call: &Call, authority: &Authority) -> Result<(), Problem> {
+pub fn check_current(call: &Call, authority: &Authority) -> Result<(), Problem> {
     let detail = "the CA is being rotated; use `berth ca issue` until the rotation is finished";
     match is_rotating(call.api.tls.authorities_pem(), authority.certificate_pem()) {
         true => Err(Problem::new(ProblemKind::NotSupported, detail)),

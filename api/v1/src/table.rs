@@ -82,6 +82,8 @@ const OPERATIONS: &[&[Operation]] = &[
     tokens::OPERATIONS,
     revocations::OPERATIONS,
     crate::users::OPERATIONS,
+    crate::sign_in::OPERATIONS,
+    crate::sessions::OPERATIONS,
     crate::signing::OPERATIONS,
     crate::join_check::OPERATIONS,
     holds::OPERATIONS,

@@ -54,7 +54,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "removeUser",
         needs: RequiredAccess::Cell(Access::Admin),
         tag: "tokens",
-        summary: "Revoke all certificates and tokens of one holder.",
+        summary: "Revoke all certificates and tokens of one holder, and refuse the holder's sign-ins.",
         parameters: &[
             &[Parameter::path("user", bounds::HOLDER, "Name of a holder.", "leaver")],
             WRITE,
@@ -69,6 +69,28 @@ pub const OPERATIONS: &[Operation] = &[
         problems: &[ProblemKind::Contradiction, ProblemKind::Conflict, ProblemKind::Unconfirmed],
         links: &[],
         handler: handler!(remove),
+    },
+    Operation {
+        verb: HttpMethod::Post,
+        path: "/v1/users/{user}/allow",
+        id: "allowUser",
+        needs: RequiredAccess::Cell(Access::Admin),
+        tag: "tokens",
+        summary: "Let a removed user sign in again.",
+        parameters: &[
+            &[Parameter::path("user", bounds::HOLDER, "Name of a holder.", "leaver")],
+            WRITE,
+        ],
+        body: None,
+        answers: &[ResponseSpec {
+            status: 204,
+            summary: "The user may sign in.",
+            content: &[],
+            etag: false,
+        }],
+        problems: &[ProblemKind::Conflict, ProblemKind::Unconfirmed],
+        links: &[],
+        handler: handler!(allow),
     },
 ];
 
@@ -99,7 +121,9 @@ async fn remove(call: Call) -> Result<HttpResponse, Problem> {
     }
     view.to_review
         .retain(|it| names.contains(&it.creator) || it.holder.is_none() && it.role.is_some());
-    if view.revoked.is_empty() && !write.has_done(&fleet, STEP) {
+    view.refuses_sign_in = fleet.sign_in().is_some();
+    let has_signed_in = fleet.accounts().names.values().any(|it| it == name);
+    if view.revoked.is_empty() && !has_signed_in && !write.has_done(&fleet, STEP) {
         return Err(Problem::not_found(format!(
             "`{name}` holds no valid credential that the cell knows; see `berth user list`. For a certificate that \
              was never used, run `berth ca revoke --role client --id {name}`. {SHARED_ADVICE}"
@@ -108,6 +132,19 @@ async fn remove(call: Call) -> Result<HttpResponse, Problem> {
     let command = CommandBody::Credential(Box::new(CredentialCommand::RemoveUser(name.to_owned())));
     write.submit(&call.api, EndpointId::SYSTEM, STEP, command).await?;
     Ok(HttpResponse::Ok().json(view))
+}
+
+async fn allow(call: Call) -> Result<HttpResponse, Problem> {
+    const STEP: &str = "allow user";
+    let (write, fleet, name) =
+        (WriteRequest::read(&call), reading(&call).await?.fleet, call.path("user"));
+    let removed = &fleet.accounts().removed;
+    if !removed.contains(name) && !write.has_done(&fleet, STEP) {
+        return Err(Problem::not_found(format!("`{name}` is not a removed user; check the name")));
+    }
+    let command = CommandBody::Credential(Box::new(CredentialCommand::AllowUser(name.to_owned())));
+    write.submit(&call.api, EndpointId::SYSTEM, STEP, command).await?;
+    Ok(HttpResponse::NoContent().finish())
 }
 
 /// Names the caller as the creator of a credential.

@@ -2,9 +2,11 @@
 //! output and units.
 
 pub mod clock;
+#[cfg(feature = "config")]
 pub mod config;
 pub mod files;
 pub mod logging;
+pub mod names;
 pub mod pages;
 pub mod progress;
 pub mod tools;

@@ -5,6 +5,7 @@ pub mod founding;
 pub mod keeper;
 pub mod node;
 pub mod peer_addresses;
+mod public_certificate;
 pub mod renewal;
 pub mod scheduler;
 mod signing;

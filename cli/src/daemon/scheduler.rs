@@ -1,7 +1,10 @@
 //! `berth scheduler`: a replica, its nodes listener and its two HTTP APIs.
 
 use super::founding::{self, Permit};
-use super::{Arguments, ShutdownSignal, peer_addresses, raise_open_files, renewal, signing};
+use super::{
+    Arguments, ShutdownSignal, peer_addresses, public_certificate, raise_open_files, renewal,
+    signing,
+};
 use anyhow::{Context, Result};
 use berth_api::audit::{AuditLog, AuditOptions};
 use berth_api::{Operations, SharedState};
@@ -22,6 +25,9 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let tls = signing::load_certificate(&config)?;
     let cell = tls.identity().cell.clone();
     founding::check(&arguments.config, &config, &cell)?;
+    if let Some(files) = &config.public_tls {
+        public_certificate::follow(&tls, &files.certificate, &files.key);
+    }
     let registry = Registry::new();
     let api_metrics = ApiMetrics::register(&registry).context("cannot register metrics")?;
     berth_metrics::process::register(&registry).context("cannot register metrics")?;

@@ -91,6 +91,11 @@ fn verbs(defined: &Command, noun: &Noun) -> Vec<Verb> {
     let delete =
         Verb { name: "delete", implementation: noun.delete.map(|it| it.split(' ').collect()) };
     let further = noun.verbs.iter().map(|(name, command)| of(name, command));
+    // The client-only build lacks some commands.
+    let further = further.filter(|it| {
+        cfg!(server)
+            || it.implementation.as_ref().is_ok_and(|words| find(defined, &words[..1]).is_some())
+    });
     reads.map(|(name, command)| read(name, command)).chain([delete]).chain(further).collect()
 }
 

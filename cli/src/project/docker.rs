@@ -3,6 +3,7 @@
 //! `docker system dial-stdio` provides the connection, so contexts, TLS and `DOCKER_HOST` work as
 //! they do for every other Docker command.
 
+pub use crate::contexts::docker::config_directory;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use berth_model::files::INTERRUPTED;
 use http_body_util::combinators::BoxBody;
@@ -16,7 +17,6 @@ use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::io::{self, BufRead, BufWriter, Read, Write};
 use std::os::unix::process::CommandExt as _;
-use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::str::FromStr as _;
 use std::time::Duration;
@@ -57,12 +57,6 @@ pub fn output(command: &mut Command, input: &[u8]) -> Result<String> {
     let output = child.wait_with_output()?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
-}
-
-pub fn config_directory() -> Result<PathBuf> {
-    let own = std::env::var_os("DOCKER_CONFIG").filter(|it| !it.is_empty()).map(PathBuf::from);
-    own.or_else(|| Some(std::env::home_dir()?.join(".docker")))
-        .context("there is no home directory; set DOCKER_CONFIG")
 }
 
 /// Returns the headers that the `docker` client adds to every request, such as a token.

@@ -120,7 +120,7 @@ impl Plan {
                 .advertise
                 .iter()
                 .chain([&hostname])
-                .filter_map(|it| super::parse_dns_name(it).ok()),
+                .filter_map(|it| berth_cli_base::names::parse_dns_name(it).ok()),
         );
         names.dedup();
         names

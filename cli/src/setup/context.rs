@@ -4,9 +4,11 @@
 //! link there cannot redirect a write by root.
 
 use super::{Layout, root};
+use crate::contexts::docker::{self, DockerContext, TLS_FILES, holder_name, parse_name};
+use crate::contexts::{SELECTION, profile::Profile};
 use crate::doctor::interfaces;
-use crate::verbs::profile::Profile;
 use anyhow::{Context, Result, anyhow, ensure};
+use berth_cli_base::files::write_private;
 use berth_cli_base::progress;
 use berth_client::CertificateOptions;
 use berth_client::view::{CertificateRequest, CertifiedRole};
@@ -14,30 +16,14 @@ use berth_wire::pki::{self, Authority, ISSUED_DAYS};
 use berth_wire::tls::{self, Identity};
 use rustix::process::{Gid, Uid, geteuid};
 use rustix::thread::{set_thread_gid, set_thread_groups, set_thread_uid};
-use serde_json::{Value, json};
-use sha2::{Digest as _, Sha256};
 use std::fs;
-use std::io::Write as _;
 use std::net::SocketAddr;
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 const DEFAULT_NAME: &str = "berth";
 const ENGINE_SOCKET: &str = "/var/run/docker.sock";
-
-/// Create Docker contexts that give users access to the cell.
-#[derive(Clone, Debug, clap::Subcommand)]
-pub enum Verb {
-    /// Issue a certificate and store it as a Docker context.
-    ///
-    /// Run this as root on a scheduler. `berth user remove` ends the user's access.
-    #[command(after_help = "Examples:\n  \
-        berth context create --user alice\n  \
-        berth context create --user alice --admin\n  \
-        berth context create prod --user bob --file bob.tar --days 90")]
-    Create(Create),
-}
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct Create {
@@ -65,66 +51,7 @@ pub struct Create {
     layout: Layout,
 }
 
-/// Validates a context name by Docker's rules.
-pub fn parse_name(text: &str) -> Result<String, String> {
-    let is_name = text.len() > 1
-        && text != "default"
-        && text.starts_with(|first: char| first.is_ascii_alphanumeric())
-        && text.chars().all(|it| it.is_ascii_alphanumeric() || "_.+-".contains(it));
-    let rule = "use two or more letters, digits and _.+-, and not `default`";
-    is_name.then(|| text.to_owned()).ok_or_else(|| rule.to_owned())
-}
-
-pub struct DockerContext {
-    pub name: String,
-    meta: String,
-    /// The CA certificate, client certificate and key, where present, as pairs of Docker's file
-    /// name and the file's content.
-    pub tls: Vec<(&'static str, String)>,
-    /// URLs of the `/v1` API. Set only for an admin.
-    api: Option<Vec<String>>,
-}
-
-impl DockerContext {
-    pub fn new(name: String, cell: &str, host: &str, tls: Vec<(&'static str, String)>) -> Self {
-        let meta = json!({
-            "Name": name,
-            "Metadata": { "Description": format!("berth {cell}") },
-            "Endpoints": { "docker": { "Host": format!("tcp://{host}"), "SkipTLSVerify": false } },
-        });
-        DockerContext { name, meta: meta.to_string(), tls, api: None }
-    }
-
-    /// The archive for `docker context import`.
-    pub fn archive(&self) -> Result<Vec<u8>> {
-        let mut archive = tar::Builder::new(Vec::new());
-        let tls = self.tls.iter().map(|(name, text)| (format!("tls/docker/{name}"), text));
-        for (path, text) in [("meta.json".to_owned(), &self.meta)].into_iter().chain(tls) {
-            let mut header = tar::Header::new_ustar();
-            header.set_size(text.len() as u64);
-            header.set_mode(0o600);
-            archive.append_data(&mut header, path, text.as_bytes())?;
-        }
-        Ok(archive.into_inner()?)
-    }
-
-    /// Writes the context into a Docker configuration directory. Returns the directory of the
-    /// context's TLS files.
-    pub fn store_in(&self, docker: &Path) -> Result<PathBuf> {
-        let id = hex::encode(Sha256::digest(&self.name));
-        let tls = docker.join("contexts/tls").join(&id).join("docker");
-        for (name, text) in &self.tls {
-            write_private(&tls.join(name), text.as_bytes())?;
-        }
-        write_private(
-            &docker.join("contexts/meta").join(id).join("meta.json"),
-            self.meta.as_bytes(),
-        )?;
-        Ok(tls)
-    }
-}
-
-pub async fn run(Verb::Create(create): Verb) -> Result<()> {
+pub async fn create(create: Create) -> Result<()> {
     create.layout.require_privileges()?;
     if let Some(file) = &create.file {
         let subject = create.user.as_deref().unwrap_or(&create.name);
@@ -133,7 +60,7 @@ pub async fn run(Verb::Create(create): Verb) -> Result<()> {
                 "warning: the holder is `{subject}`; pass --user, so that each person can be removed alone"
             ));
         }
-        let archive = issue(&create, subject).await?.archive()?;
+        let archive = issue(&create, subject).await?.0.archive()?;
         write_private(file, &archive)
             .with_context(|| format!("cannot write {}", file.display()))?;
         let (name, file) = (&create.name, file.display());
@@ -143,9 +70,9 @@ pub async fn run(Verb::Create(create): Verb) -> Result<()> {
         return Ok(());
     }
     let user = User::find(create.user.as_deref())?;
-    let context = issue(&create, &user.name).await?;
+    let (context, api) = issue(&create, &user.name).await?;
     let is_current = user
-        .run_as(|| store(&context, &user))
+        .run_as(|| store(&context, create.admin.then_some(api), &user))
         .with_context(|| format!("cannot write in {}", user.home.display()))?;
     progress::line(&match is_current {
         true => format!("{} is the current Docker context of {}", context.name, user.name),
@@ -173,7 +100,7 @@ pub(super) async fn for_operator(layout: &Layout) {
             docker_host: own.clone(),
             layout,
         };
-        if let Err(error) = run(Verb::Create(create)).await {
+        if let Err(error) = self::create(create).await {
             progress::line(&format!("no Docker context: {error:#}; see `berth context create`"));
         }
     }
@@ -188,15 +115,8 @@ pub(super) fn reachable(listen: SocketAddr) -> SocketAddr {
     }
 }
 
-/// Replaces the characters that a certificate does not allow.
-pub fn holder_name(user: &str) -> String {
-    user.chars()
-        .take(128)
-        .map(|it| if it.is_ascii_alphanumeric() || "-.".contains(it) { it } else { '_' })
-        .collect()
-}
-
-async fn issue(create: &Create, user: &str) -> Result<DockerContext> {
+/// Returns the context, and the URLs of `/v1`.
+async fn issue(create: &Create, user: &str) -> Result<(DockerContext, Vec<String>)> {
     let scheduler = root::scheduler(&create.layout)?;
     let subject = &holder_name(user);
     if subject != user {
@@ -250,7 +170,10 @@ async fn issue(create: &Create, user: &str) -> Result<DockerContext> {
         offline
     });
     let (cell, own) = (cell.unwrap_or_default(), reachable(scheduler.docker.listen));
-    let common = cell.dns_name.map(|name| format!("{name}:{}", own.port()));
+    let common = cell
+        .dns_name
+        .filter(|_| !cell.is_dns_name_public)
+        .map(|name| format!("{name}:{}", own.port()));
     let host = create.docker_host.clone().or(common).unwrap_or_else(|| own.to_string());
     let tls = vec![
         ("ca.pem", authority.certificate_pem().to_owned()),
@@ -258,53 +181,33 @@ async fn issue(create: &Create, user: &str) -> Result<DockerContext> {
         ("key.pem", key),
     ];
     let url = root::url(&scheduler);
-    let api = create.admin.then(|| {
-        [url.clone()].into_iter().chain(cell.api.into_iter().filter(|it| *it != url)).collect()
-    });
-    Ok(DockerContext {
-        api,
-        ..DockerContext::new(create.name.clone(), authority.cell(), &host, tls)
-    })
+    let api = Vec::from_iter(
+        [url.clone()].into_iter().chain(cell.api.into_iter().filter(|it| *it != url)),
+    );
+    Ok((DockerContext::new(create.name.clone(), authority.cell(), &host, tls).with_api(&api), api))
 }
 
 /// Stores the context, and makes it current unless the user has selected another context or a local
-/// Docker Engine exists. Returns whether the context is current.
-fn store(context: &DockerContext, user: &User) -> Result<bool> {
+/// Docker Engine exists. Returns whether the context is current. With `api`, it is also the default of `berth`.
+fn store(context: &DockerContext, api: Option<Vec<String>>, user: &User) -> Result<bool> {
     let tls = context.store_in(&user.docker)?;
-    let [ca, certificate, key] = ["ca.pem", "cert.pem", "key.pem"].map(|name| Some(tls.join(name)));
-    if let Some(api) = context.api.clone() {
-        let profile = toml::to_string(&Profile { api, ca, certificate, key })?;
+    let [ca, certificate, key] = TLS_FILES.map(|name| Some(tls.join(name)));
+    if let Some(api) = api {
+        let profile =
+            toml::to_string(&Profile { api, ca, certificate, key, ..Profile::default() })?;
         write_private(&user.home.join(Profile::FILE), profile.as_bytes())?;
+        if user.home.join(SELECTION).exists() {
+            fs::remove_file(user.home.join(SELECTION))?;
+        }
     }
-    let file = user.docker.join("config.json");
-    let mut settings = match fs::read(&file) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => serde_json::Map::new(),
-        read => match serde_json::from_slice(&read?) {
-            Ok(settings) => settings,
-            Err(_) => return Ok(false),
-        },
-    };
-    let current = settings.get("currentContext").and_then(Value::as_str).unwrap_or_default();
-    if !current.is_empty() || Path::new(ENGINE_SOCKET).exists() {
-        return Ok(current == context.name);
+    let current = docker::current(&user.docker);
+    if current.is_some()
+        || Path::new(ENGINE_SOCKET).exists()
+        || docker::settings(&user.docker).is_err()
+    {
+        return Ok(current.is_some_and(|it| it == context.name));
     }
-    settings.insert("currentContext".to_owned(), context.name.as_str().into());
-    write_private(&file, &serde_json::to_vec_pretty(&settings)?)?;
-    Ok(true)
-}
-
-/// Atomically replaces `file` with a file of mode 0600.
-pub fn write_private(file: &Path, content: &[u8]) -> std::io::Result<()> {
-    if let Some(directory) = file.parent() {
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
-    }
-    let mut partial = file.as_os_str().to_owned();
-    partial.push(format!(".{}", std::process::id()));
-    let mut open = fs::File::options().write(true).create_new(true).mode(0o600).open(&partial)?;
-    open.write_all(content)
-        .and_then(|()| open.sync_all())
-        .and_then(|()| fs::rename(&partial, file))
-        .inspect_err(|_| drop(fs::remove_file(&partial)))
+    docker::select(&user.docker, &context.name).map(|()| true)
 }
 
 struct User {
@@ -372,17 +275,12 @@ mod tests {
         let user =
             User { name: "u".to_owned(), uid, gid: rustix::process::getegid(), home, docker };
         let tls = ["ca.pem", "cert.pem", "key.pem"].map(|name| (name, name.to_owned()));
-        let context = DockerContext {
-            name: "berth".to_owned(),
-            meta: String::new(),
-            tls: tls.into(),
-            api: None,
-        };
+        let context = DockerContext::new("berth".to_owned(), "cell-1", "s1:2376", tls.into());
         let (file, existing_settings) =
             (user.docker.join("config.json"), br#"{"currentContext":"desktop"}"#);
         let is_current = user.run_as(|| {
             write_private(&file, existing_settings)?;
-            store(&context, &user)
+            store(&context, None, &user)
         });
         assert!(!is_current.unwrap() && !user.home.join(Profile::FILE).exists());
         assert_eq!(fs::read(file).unwrap(), existing_settings);

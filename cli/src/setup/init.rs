@@ -46,7 +46,7 @@ pub struct Arguments {
     #[command(flatten)]
     options: Options,
     /// DNS name that resolves to all schedulers. Their certificates and users' Docker contexts get it.
-    #[arg(long, value_name = "NAME", value_parser = super::parse_dns_name)]
+    #[arg(long, value_name = "NAME", value_parser = berth_cli_base::names::parse_dns_name)]
     dns_name: Option<String>,
     /// Create a cell with the CA that is in /etc/berth/pki already, and that no cell has used.
     #[arg(long)]

@@ -104,17 +104,6 @@ impl Layout {
     }
 }
 
-pub fn parse_dns_name(text: &str) -> Result<String, String> {
-    let is_label = |it: &str| {
-        it.starts_with(|it| it != '-')
-            && it.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'-')
-    };
-    let is_name = text.len() <= 128 && text.split('.').all(is_label);
-    is_name
-        .then(|| text.to_owned())
-        .ok_or_else(|| "expected a DNS name of up to 128 characters, without a port".to_owned())
-}
-
 fn parse_root(text: &str) -> std::io::Result<PathBuf> {
     std::path::absolute(text)
 }

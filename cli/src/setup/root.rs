@@ -36,7 +36,7 @@ pub fn client(scheduler: &SchedulerConfig) -> Result<Client> {
     let authority =
         Authority::load(&directory)?.issuing_for(0).as_of(now + LIFETIME_MS, UNREVOKED_MS);
     let name = std::env::var("SUDO_USER")
-        .map_or_else(|_| "root".to_owned(), |it| context::holder_name(&it));
+        .map_or_else(|_| "root".to_owned(), |it| crate::contexts::docker::holder_name(&it));
     // /dev/shm has room even if the disk is full.
     let folder = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir_in(&directory))?;
     let files = authority.issue_files(

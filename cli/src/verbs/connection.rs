@@ -2,11 +2,11 @@
 
 use super::auth::secret::{self, Secret};
 use super::output::Format;
-use super::profile::Profile;
-use crate::setup::{Layout, root};
-use anyhow::{Context, Result, bail};
+use crate::contexts::{self, docker, profile::Profile};
+use anyhow::{Context, Result, ensure};
 use berth_cli_base::{clock, progress};
 use berth_client::{Client, Security};
+use berth_model::Credential;
 use berth_model::self_check::EXPIRY_WARNING_MS;
 use berth_wire::tls::{Tls, TlsFiles, Trust};
 use std::path::PathBuf;
@@ -14,11 +14,14 @@ use std::path::PathBuf;
 /// Arguments common to all commands that call `/v1`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Connection {
-    /// Comma-separated scheduler URLs, tried in order [default: from ~/.config/berth/client.toml,
-    /// otherwise http://127.0.0.1:7101].
+    /// Comma-separated scheduler URLs, tried in order [default: from the context, otherwise
+    /// http://127.0.0.1:7101].
     #[arg(long, env = "BERTH_API", value_name = "URL", value_delimiter = ',')]
     pub api: Vec<String>,
-    /// CA certificate of the cell, for HTTPS.
+    /// Context to use [default: the current one; see `berth context list`].
+    #[arg(long, env = "BERTH_CONTEXT", value_name = "NAME")]
+    pub context: Option<String>,
+    /// CA certificate of the cell, or of its public certificate.
     #[arg(long, env = "BERTH_CA", value_name = "FILE")]
     pub ca: Option<PathBuf>,
     /// Client certificate, for HTTPS.
@@ -47,56 +50,94 @@ impl Connection {
     }
 
     pub fn client(&self) -> Result<Client> {
+        let Some(profile) = self.profile()? else { return self.without_profile() };
+        let (file, own) =
+            (profile.file.clone().filter(|_| self.api.is_empty()), self.completed_by(profile)?);
+        let client = own.connect()?;
+        // The schedulers' own URLs have only certificates of the cell's CA.
+        let is_public = own.api.iter().any(|it| it.starts_with("https:")) && !own.trusts_cell();
+        Ok(match file.filter(|_| !is_public) {
+            Some(file) => Profile::follow(file, client),
+            None => client,
+        })
+    }
+
+    /// Returns the token from the flags, or else from the context.
+    pub fn credential(&self) -> Result<Option<Credential>> {
+        self.profile()?.map_or_else(|| self.token(), |profile| self.completed_by(profile)?.token())
+    }
+
+    /// Returns the profile of the context, unless the flags need none.
+    fn profile(&self) -> Result<Option<Profile>> {
+        let context = self.context.as_deref().filter(|it| !it.is_empty());
+        ensure!(
+            context.is_none() || self.api.is_empty(),
+            "set either --context or --api, also in the environment"
+        );
         if !self.api.is_empty()
             && (self.ca.is_some() || !self.api.iter().all(|it| it.starts_with("https:")))
         {
-            return self.connect();
+            return Ok(None);
         }
-        let Some(profile) = Profile::load()? else { return self.without_profile() };
-        let flags = self.clone();
-        let (certificate, key) = match flags.certificate.is_some() || flags.key.is_some() {
-            true => (flags.certificate.clone(), flags.key.clone()),
-            false => (profile.certificate, profile.key),
-        };
-        let ca = flags.ca.clone().or(profile.ca);
-        if !flags.api.is_empty() {
-            return Connection { ca, certificate, key, ..flags }.connect();
+        let is_bare = self.api.is_empty() && self.ca.is_none() && context.is_none();
+        let of_docker =
+            || docker::implied().filter(|_| is_bare && root_client().is_none()).map(|it| it.1);
+        Ok(contexts::selected(context)?.or_else(of_docker))
+    }
+
+    fn completed_by(&self, profile: Profile) -> Result<Connection> {
+        let mut own = self.clone();
+        let has_credential =
+            own.certificate.is_some() || own.token.is_some() || own.token_file.is_some();
+        let is_listed =
+            own.api.iter().all(|it| profile.api.iter().any(|url| url == it.trim_end_matches('/')));
+        if own.certificate.is_none() && own.key.is_none() {
+            (own.certificate, own.key) = (profile.certificate, profile.key);
         }
-        Ok(Connection { api: profile.api, ca, certificate, key, ..flags }
-            .connect()?
-            .on_schedulers(Profile::learn))
+        own.ca = own.ca.or(profile.ca);
+        // A public CA also vouches for the servers of other cells, which must not get the token.
+        if !has_credential && (is_listed || own.trusts_cell()) {
+            let is_expired = profile.expires_at_ms.is_some_and(|end| end <= clock::wall().0);
+            ensure!(!is_expired, "your sign-in has expired; run `berth login`");
+            own.token_file = profile.token_file;
+        }
+        if own.api.is_empty() {
+            own.api = profile.api;
+        }
+        Ok(own)
     }
 
     fn without_profile(&self) -> Result<Client> {
         if !self.api.is_empty() {
             return self.connect();
         }
-        let has_credential = self.certificate.is_some() || self.credential()?.is_some();
-        match root::scheduler(&Layout::system()) {
-            Ok(own) if !has_credential && root::url(&own).starts_with("https:") => {
-                root::client(&own)
-            }
-            Ok(_) | Err(_) => {
-                Connection { api: vec!["http://127.0.0.1:7101".to_owned()], ..self.clone() }
-                    .connect()
-            }
-        }
+        let has_credential = self.certificate.is_some() || self.token()?.is_some();
+        let local = || Connection {
+            api: vec![format!("http://127.0.0.1:{}", docker::API_PORT)],
+            ..self.clone()
+        };
+        (!has_credential).then(root_client).flatten().unwrap_or_else(|| local().connect())
     }
 
-    /// Returns the token from `--token` or `--token-file`.
-    pub fn credential(&self) -> Result<Option<berth_model::Credential>> {
+    fn token(&self) -> Result<Option<Credential>> {
         match (&self.token, &self.token_file) {
             (Some(token), _) => token.credential().context("--token").map(Some),
             (None, file) => file.as_deref().map(secret::read).transpose(),
         }
     }
 
+    fn trusts_cell(&self) -> bool {
+        self.ca.as_deref().is_some_and(|it| Trust::load(it).is_ok())
+    }
+
     fn connect(&self) -> Result<Client> {
-        let client = match (&self.ca, &self.certificate, &self.key) {
-            (Some(ca), Some(certificate), Some(key)) => {
-                let files =
-                    TlsFiles { ca: ca.clone(), certificate: certificate.clone(), key: key.clone() };
-                let tls = Tls::load(&files).context(
+        ensure!(
+            self.certificate.is_some() == self.key.is_some(),
+            "--certificate and --key must be used together"
+        );
+        let client = match (self.ca.clone(), self.certificate.clone().zip(self.key.clone())) {
+            (Some(ca), Some((certificate, key))) if self.trusts_cell() => {
+                let tls = Tls::load(&TlsFiles { ca, certificate, key }).context(
                     "cannot load the certificate (`berth context create` issues a new one)",
                 )?;
                 let is_lasting =
@@ -108,14 +149,40 @@ impl Connection {
                 }
                 Client::with(&self.api, Security::Certificate(&tls))?
             }
-            (Some(ca), None, None) => {
-                let trust = Trust::load(ca).context("cannot use --ca")?;
-                Client::with(&self.api, Security::Authority(&trust))?
+            (Some(ca), None) if self.trusts_cell() => {
+                Client::with(&self.api, Security::Authority(&Trust::load(&ca)?))?
             }
-            (None, None, None) => Client::with(&self.api, Security::Plain)?,
-            (_, _, _) => bail!("--certificate and --key must be used together, and require --ca"),
+            (None, None) if !self.api.iter().any(|it| it.starts_with("https:")) => {
+                Client::with(&self.api, Security::Plain)?
+            }
+            (_, _) => Client::with(&self.api, Security::Authority(&self.public_trust()?))?,
         };
-        let Some(token) = self.credential()? else { return Ok(client) };
+        let Some(token) = self.token()? else { return Ok(client) };
         Ok(client.with_token(&token)?)
     }
+
+    /// Verifies a scheduler's public certificate.
+    fn public_trust(&self) -> Result<Trust> {
+        let read = |file: &PathBuf| {
+            std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))
+        };
+        let [ca, certificate, key] =
+            [&self.ca, &self.certificate, &self.key].map(|it| it.as_ref().map(read).transpose());
+        let (ca, certificate, key) = (ca.context("cannot use --ca")?, certificate?, key?);
+        Trust::by_name(ca.as_deref(), certificate.as_deref().zip(key.as_deref()))
+            .context("cannot use --ca, --certificate or --key")
+    }
+}
+
+/// Returns the client of root on a scheduler with TLS.
+#[cfg(server)]
+fn root_client() -> Option<Result<Client>> {
+    use crate::setup::{Layout, root};
+    let own = root::scheduler(&Layout::system()).ok()?;
+    root::url(&own).starts_with("https:").then(|| root::client(&own))
+}
+
+#[cfg(not(server))]
+fn root_client() -> Option<Result<Client>> {
+    None
 }

@@ -17,12 +17,12 @@ pub mod events;
 pub mod get;
 pub mod inspect;
 pub mod mobility;
+#[cfg(server)]
 pub mod monitoring;
 pub mod network;
 pub mod output;
 pub mod placement;
 mod polling;
-pub mod profile;
 pub mod rejection;
 pub mod secret;
 pub mod selector;

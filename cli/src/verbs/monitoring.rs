@@ -2,8 +2,8 @@
 
 use super::connection::Connection;
 use super::output::{self, Format};
-use crate::setup::context::write_private;
 use anyhow::{Context, Result, ensure};
+use berth_cli_base::files::write_private;
 use berth_cli_base::{pages, progress, units};
 use berth_client::view::{MonitorCertificateRequest, TargetGroupView};
 use berth_client::{Client, ListQuery};

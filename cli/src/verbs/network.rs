@@ -26,7 +26,7 @@ pub enum Verb {
     ///
     /// A host's network is removed in the host's configuration.
     #[command(mut_arg("endpoint", |it| it.required(true).help("Endpoint that owns them")))]
-    Delete(super::delete::Owned),
+    Delete(Box<super::delete::Owned>),
 }
 
 #[derive(Clone, Debug, clap::Args)]

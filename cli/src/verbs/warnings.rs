@@ -50,6 +50,12 @@ pub async fn of_settings(client: &Client, settings: &serde_json::Value) {
     }
 }
 
+/// Checks that a scheduler can use the identity provider.
+pub async fn of_provider(client: &Client) {
+    let started = client.start_sign_in(&Default::default()).await;
+    print(started.err().map(|error| format!("`berth login` fails: {error}")));
+}
+
 pub async fn of_policy(client: &Client, cluster: &str) {
     print_found(client.risks().await.map(|risks| {
         let unmet = risks.items.into_iter().filter(|it| it.id == format!("reserve-used/{cluster}"));

@@ -41,6 +41,14 @@ impl CertificateSubject {
         self.id.split_once('/').map_or(&self.id, |(name, _)| name)
     }
 
+    /// The token for which a certificate with this subject stands.
+    pub fn token(&self) -> Option<crate::TokenId> {
+        self.id
+            .parse()
+            .ok()
+            .filter(|id: &crate::TokenId| self.role == "endpoint" && id.to_string() == self.id)
+    }
+
     /// `None` for a process, and for a certificate that the users of an endpoint share.
     pub fn user(&self) -> Option<&str> {
         if self.role == "client" { Some(&self.id) } else { Some(self.id.split_once('/')?.1) }

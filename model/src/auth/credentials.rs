@@ -3,6 +3,7 @@
 //! The order of the fields and variants is the stored format.
 
 use super::certificate::{Certificate, CertificateSubject};
+use super::sign_in::SignIn;
 use crate::Timestamp;
 use crate::command::NewToken;
 use serde::{Deserialize, Serialize};
@@ -11,6 +12,8 @@ use std::collections::BTreeMap;
 /// The labels of a token with the names of its holder and its creator.
 pub const HOLDER_LABEL: &str = "berth.holder";
 pub const CREATOR_LABEL: &str = "berth.creator";
+/// The label of a token with the subject of the certificate for which it was issued.
+pub const CERTIFICATE_LABEL: &str = "berth.certificate";
 pub const CERTIFICATES_MAX: usize = 10_000;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,9 +27,23 @@ pub enum CredentialCommand {
         certificate: Certificate,
         record: CertificateRecord,
     },
-    /// Revokes every certificate and token of this holder.
+    /// Revokes every certificate and token of this holder, and refuses the holder's sign-ins.
     RemoveUser(String),
     SetSigning(Signing),
+    SetSignIn(Option<SignIn>),
+    /// Creates the token of a person whom the provider has authenticated.
+    SignIn {
+        new: NewToken,
+        subject: String,
+        name: String,
+    },
+    /// Lets a removed user sign in again.
+    AllowUser(String),
+    /// Creates a token for the holder of a certificate.
+    OpenSession {
+        new: NewToken,
+        subject: CertificateSubject,
+    },
 }
 
 /// The certificates of clients, tenants and monitors that the cell has issued or seen, by subject and time of issue.

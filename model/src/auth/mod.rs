@@ -2,4 +2,5 @@
 
 pub mod certificate;
 pub mod credentials;
+pub mod sign_in;
 pub mod token;

@@ -41,6 +41,9 @@ pub struct RemovedUserView {
     pub revoked: Vec<CredentialView>,
     /// The credentials that the user may still have: those created for others, and those without a holder.
     pub to_review: Vec<CredentialView>,
+    /// Whether the cell has an identity provider, at which the user can no longer sign in.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub refuses_sign_in: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -56,6 +59,9 @@ pub struct WithWarning<T> {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[non_exhaustive]
 pub struct SigningView {
+    /// Whether this scheduler presents its public certificate under `dns_name`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_dns_name_public: bool,
     /// Whether schedulers pass the CA's key to each other. Absent until it is set, which means no.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shares_key: Option<bool>,

@@ -50,6 +50,7 @@ mod secret;
 mod service;
 mod service_request;
 mod settings;
+mod sign_in;
 mod token;
 mod volume;
 mod volume_data;
@@ -152,6 +153,10 @@ pub use service_request::{
     TaskRestartCondition, TaskRestartPolicy,
 };
 pub use settings::{ApplyView, FieldChangeView, ObjectChangeView};
+pub use sign_in::{
+    CallerCertificateRequest, SignInRequest, SignInStartRequest, SignInStartView, SignInView,
+    SignedInView,
+};
 pub use token::{
     CertificateRequest, CertificateView, GrantView, JoinRequest, JoinedView, NewTokenView,
     TokenRequest, TokenView,

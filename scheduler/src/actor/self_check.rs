@@ -143,6 +143,8 @@ impl SelfCheck {
         let mut problems: BTreeSet<_> =
             checks.into_iter().filter_map(|(is_so, it)| is_so.then_some(it)).collect();
         problems.extend(key_problem.map(SchedulerProblem::KeyUnusable));
+        let public = self.tls.public_certificate_problem(now.0);
+        problems.extend(public.map(SchedulerProblem::PublicCertificate));
         let panics = self.panics.borrow();
         let recent = panics.iter().filter(|(_, at)| at.elapsed() < MINUTE * 60);
         problems

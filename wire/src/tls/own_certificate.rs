@@ -23,7 +23,7 @@ impl OwnCertificate {
         self.get().1
     }
 
-    fn get(&self) -> (Arc<CertifiedKey>, u64) {
+    pub fn get(&self) -> (Arc<CertifiedKey>, u64) {
         self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }

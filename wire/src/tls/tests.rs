@@ -340,3 +340,61 @@ async fn revocation_closes_open_links_and_rejects_new_handshakes() {
         connect_pair(&renewed, Role::Scheduler, &scheduler, &[Role::Node]).await;
     assert!(client_result.is_ok() && server_result.is_ok());
 }
+
+/// Writes a self-signed certificate that is valid in the 2020s to 2090s, and returns it.
+fn public_files(pki: &Pki, names: &[&str]) -> (PathBuf, PathBuf, String) {
+    let mut parameters =
+        rcgen::CertificateParams::new(Vec::from_iter(names.iter().map(|it| it.to_string())))
+            .unwrap();
+    (parameters.not_before, parameters.not_after) =
+        (rcgen::date_time_ymd(2020, 1, 1), rcgen::date_time_ymd(2100, 1, 1));
+    let key = rcgen::KeyPair::generate().unwrap();
+    let pem = parameters.self_signed(&key).unwrap().pem();
+    let files = ["public.pem", "public.key"].map(|it| pki.dir.path().join(it));
+    files
+        .iter()
+        .zip([&pem, &key.serialize_pem()])
+        .for_each(|(file, text)| std::fs::write(file, text).unwrap());
+    let [certificate, key] = files;
+    (certificate, key, pem)
+}
+
+async fn accepts(trust: &Trust, name: &'static str, server: &Tls) -> bool {
+    let (near, far) = tokio::io::duplex(1 << 16);
+    let acceptor = tokio_rustls::TlsAcceptor::from(server.server_config_asking(&[]).unwrap());
+    let connector = tokio_rustls::TlsConnector::from(trust.client_config());
+    tokio::join!(connector.connect(name.try_into().unwrap(), near), acceptor.accept(far)).0.is_ok()
+}
+
+#[tokio::test]
+async fn public_certificate_serves_its_names_but_not_the_clients_of_the_cells_ca() {
+    let pki = pki("cell-1");
+    let identity = Identity::new("cell-1", Role::Scheduler, "1");
+    let files =
+        pki.authority.issue_files(&identity, &["s1.a.example"], pki.dir.path(), "own").unwrap();
+    let (server, (certificate, key, pem)) =
+        (Tls::load(&files).unwrap(), public_files(&pki, &["*.a.example", "b.example"]));
+    assert!(server.load_public_certificate(&certificate, &key).unwrap());
+    let ca = server.authorities_pem();
+    let [public, docker] = [&pem[..], ca].map(|it| Trust::by_name(Some(it), None).unwrap());
+    for (name, is_public) in [("x.a.example", true), ("B.example", true), ("s1.a.example", false)] {
+        assert_eq!(
+            (accepts(&public, name, &server).await, accepts(&docker, name, &server).await),
+            (is_public, !is_public)
+        );
+        assert!(accepts(&Trust::of_cell(ca).unwrap(), name, &server).await);
+    }
+
+    let end_ms = 4_102_444_800_000;
+    let problems =
+        [end_ms / 2, end_ms - 1000, end_ms + 1000].map(|it| server.public_certificate_problem(it));
+    assert_eq!(
+        problems.each_ref().map(Option::as_deref),
+        [None, Some("it expires soon"), Some("it has expired")]
+    );
+    assert!(server.load_public_certificate(&certificate, &files.key).is_err());
+    assert!(accepts(&public, "b.example", &server).await);
+    assert!(
+        server.public_certificate_problem(end_ms / 2).unwrap().contains("does not match its key")
+    );
+}

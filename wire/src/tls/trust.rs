@@ -11,11 +11,11 @@ use rustls::client::Resumption;
 use rustls::crypto::ring;
 use rustls::server::WebPkiClientVerifier;
 use rustls::{ClientConfig, RootCertStore};
-use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
+use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use sha2::{Digest as _, Sha256};
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use tokio::sync::watch;
 
 /// The CAs that a client trusts.
@@ -40,6 +40,52 @@ impl Trust {
             return Err(TlsError::OtherAuthority);
         }
         Self::from_certificates(all, Path::new("the pinned authority"))
+    }
+
+    /// Verifies a server by its name, as browsers and Docker do: against the CAs in the PEM text `ca`, or else against
+    /// those of the machine. `own` is a client certificate and its key, in PEM.
+    pub fn by_name(ca: Option<&str>, own: Option<(&str, &str)>) -> Result<Self, TlsError> {
+        static MACHINE: LazyLock<Arc<RootCertStore>> = LazyLock::new(|| {
+            let mut roots = RootCertStore::empty();
+            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+            Arc::new(roots)
+        });
+        let parse = |pem: &str| {
+            let all = CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>();
+            all.ok().filter(|it| !it.is_empty()).ok_or(TlsError::NotPem)
+        };
+        let roots = match ca {
+            Some(ca) => {
+                let mut roots = RootCertStore::empty();
+                parse(ca)?
+                    .into_iter()
+                    .try_for_each(|it| roots.add(it))
+                    .map_err(|_| TlsError::NotPem)?;
+                Arc::new(roots)
+            }
+            None => MACHINE.clone(),
+        };
+        let refused = |source| TlsError::Refused { path: "of the client".into(), source };
+        let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
+        let builder = builder
+            .with_safe_default_protocol_versions()
+            .map_err(refused)?
+            .with_root_certificates(roots);
+        let config = match own {
+            Some((certificate, key)) => {
+                let key =
+                    PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|_| TlsError::NotPem)?;
+                builder.with_client_auth_cert(parse(certificate)?, key).map_err(refused)?
+            }
+            None => builder.with_no_client_auth(),
+        };
+        Ok(Self { config: Arc::new(config) })
+    }
+
+    /// Trusts the cell's CA in the PEM text `ca`. Fails if it is no cell's.
+    pub fn of_cell(ca: &str) -> Result<Self, TlsError> {
+        let all = CertificateDer::pem_slice_iter(ca.as_bytes()).collect::<Result<_, _>>();
+        Self::from_certificates(all.map_err(|_| TlsError::NotPem)?, Path::new("the CA certificate"))
     }
 
     /// Accepts any server without authentication. Only for fetching the CA certificates, which the
@@ -106,6 +152,11 @@ impl Trust {
 pub struct Pin(pub [u8; 32]);
 
 impl Pin {
+    /// Returns the digest of the first certificate in a PEM text.
+    pub fn of_pem(pem: &str) -> Option<Self> {
+        CertificateDer::from_pem_slice(pem.as_bytes()).ok().as_ref().map(Self::of)
+    }
+
     pub fn of(certificate: &CertificateDer<'_>) -> Self {
         Self(Sha256::digest(certificate).into())
     }

@@ -69,6 +69,11 @@ impl PeerVerifier {
 }
 
 impl ServerCertVerifier for PeerVerifier {
+    /// A scheduler then presents the cell's certificate, even under the name of a public one.
+    fn root_hint_subjects(&self) -> Option<&[DistinguishedName]> {
+        Some(self.client_chain.root_hint_subjects())
+    }
+
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,

@@ -13,6 +13,7 @@
 //! | a token | the token's role and scope |
 //! | a certificate `berth://<cell>/client/<id>` | an admin of the cell |
 //! | a certificate `berth://<cell>/endpoint/<name>` | an operator of that endpoint |
+//! | a certificate `berth://<cell>/endpoint/<token's ID>` | that token's |
 //! | a certificate `berth://<cell>/monitor/<id>` | may only read metrics and service discovery |
 //! | none, from a program on this machine | an admin of the cell |
 
@@ -26,7 +27,7 @@ pub use register::{note_use, recording};
 
 use crate::clock;
 use berth_model::command::Principal;
-use berth_model::{Access, EndpointId, Grant};
+use berth_model::{Access, EndpointId, Grant, Token};
 use berth_scheduler::{Consistency, Fleet, ReadError, Scheduler};
 use berth_wire::tls::Role;
 use std::sync::Arc;
@@ -67,7 +68,9 @@ pub enum Denied {
         "authentication required: send a token (Authorization: Bearer …) or a client certificate"
     )]
     Nobody,
-    #[error("unknown token: it was revoked or used up, has expired, or was never issued")]
+    #[error(
+        "unknown token: it was revoked or used up, has expired, or was never issued; see `berth login`"
+    )]
     UnknownToken,
     #[error("the certificate was revoked; ask an admin for a new one, or for a token")]
     Revoked,
@@ -214,20 +217,29 @@ fn resolve_claim(claim: &Claim, fleet: &Fleet) -> Result<Caller, Denied> {
         }
         Claim::Admin(credential) => Ok(Caller::admin(Principal::Certificate(credential.clone()))),
         Claim::Tenant(credential) => {
+            if let Some(id) = credential.holder.token()
+                && fleet.endpoint_named(credential.holder.name()).is_none()
+            {
+                let is_valid = |it: &&Token| it.expires_at.is_none_or(|end| clock::now() < end);
+                return token_caller(fleet.token(id).filter(is_valid));
+            }
             let endpoint =
                 fleet.endpoint_named(credential.holder.name()).ok_or(Denied::UnknownEndpoint)?;
             let principal = Principal::Certificate(credential.clone());
             Ok(Caller { principal, access: Access::Operator, endpoint: Some(endpoint.id) })
         }
         Claim::Token(credential) => {
-            let token =
-                fleet.authenticate_token(credential, clock::now()).ok_or(Denied::UnknownToken)?;
-            let Grant::Api(access) = token.grant else { return Err(Denied::UnknownToken) };
-            let owner = token.meta.endpoint;
-            let endpoint = (owner != EndpointId::SYSTEM).then_some(owner);
-            Ok(Caller { principal: Principal::Token(token.id), access, endpoint })
+            token_caller(fleet.authenticate_token(credential, clock::now()))
         }
     }
+}
+
+fn token_caller(token: Option<&Token>) -> Result<Caller, Denied> {
+    let Some(Token { id, grant: Grant::Api(access), meta, .. }) = token else {
+        return Err(Denied::UnknownToken);
+    };
+    let endpoint = (meta.endpoint != EndpointId::SYSTEM).then_some(meta.endpoint);
+    Ok(Caller { principal: Principal::Token(*id), access: *access, endpoint })
 }
 
 async fn read_newest_fleet(

@@ -18,7 +18,8 @@ pub fn recording(fleet: &Fleet, peer: &Peer, creator: Option<String>) -> Option<
     let is_wanted = known.is_none_or(|it| it.expires_at < expires_at)
         && fleet.feature_level() >= FeatureLevel::SAFEGUARDS
         && [Role::Client, Role::Endpoint, Role::Monitor].contains(&peer.identity.role)
-        && peer.issued_at_ms != UNREVOKED_MS;
+        && peer.issued_at_ms != UNREVOKED_MS
+        && certificate.holder.token().is_none();
     let record = CertificateRecord { creator, expires_at };
     is_wanted.then(|| {
         CommandBody::Credential(Box::new(CredentialCommand::RecordCertificate {

@@ -2,10 +2,10 @@
 
 use super::bodies::{ClusterBody, EndpointBody, Named, Owned, Settings};
 use super::export::{self, Key, Kind, Objects};
-use super::objects;
 use super::plan::{Plan, within};
 use super::sets::Scope;
 use super::waiting::Waiting;
+use super::{objects, sign_in};
 use crate::errors::{Problem, ProblemKind, gone};
 use crate::request::WriteRequest;
 use crate::{container_networks, show, volume_schedules, volume_stores};
@@ -92,7 +92,7 @@ fn positions(settings: &Settings) -> Result<BTreeMap<Key, String>, Problem> {
     let rules = settings.rules.iter().map(|rule| {
         Key::owned(Kind::Rule, rule.endpoint.as_deref().unwrap_or(SYSTEM_ENDPOINT), &rule.name)
     });
-    let lists: [Vec<Key>; 8] = [
+    let lists: [Vec<Key>; 9] = [
         settings.clusters.iter().map(|it| Key::named(Kind::Cluster, &it.name)).collect(),
         settings.endpoints.iter().map(|it| Key::named(Kind::Endpoint, &it.name)).collect(),
         settings.volume_stores.iter().map(|it| key(Kind::VolumeStore, it)).collect(),
@@ -101,6 +101,7 @@ fn positions(settings: &Settings) -> Result<BTreeMap<Key, String>, Problem> {
         rules.collect(),
         settings.services.iter().map(|it| key(Kind::Service, it)).collect(),
         settings.hosts.iter().map(|it| Key::named(Kind::Host, &it.name)).collect(),
+        settings.sign_ins.iter().map(|it| Key::named(Kind::SignIn, &it.name)).collect(),
     ];
     let mut positions = BTreeMap::new();
     for (index, key) in lists.into_iter().flat_map(|list| list.into_iter().enumerate()) {
@@ -137,6 +138,19 @@ impl Apply<'_> {
             })?;
         }
         self.endpoints(take(&mut settings.endpoints))?;
+        self.prune(Kind::SignIn, remove)?;
+        for provider in take(&mut settings.sign_ins) {
+            self.set(&Key::named(Kind::SignIn, &provider.name), |plan| {
+                if let Some(other) = plan.fleet.sign_in().filter(|it| it.name != provider.name) {
+                    let detail = format!(
+                        "the cell has the provider `{}`; use that name, or prune it",
+                        other.name
+                    );
+                    return Err(Problem::contradiction("name", detail));
+                }
+                sign_in::set(plan, provider).map(|()| Record::Cell)
+            })?;
+        }
         for store in take(&mut settings.volume_stores) {
             self.set(&key(Kind::VolumeStore, &store), |plan| {
                 let id = owner(&plan.fleet, &store.endpoint)?;
@@ -376,12 +390,11 @@ fn remove(plan: &mut Plan, record: &Record) -> Result<(), Problem> {
             CommandBody::SetVolumeSchedule { endpoint, name, schedule: None }
         }
         Record::Service(id) => CommandBody::Service(Box::new(ServiceCommand::Remove { id })),
+        Record::Cell => sign_in::command(None),
         // An apply never creates these.
-        Record::ContainerVm(_)
-        | Record::Cell
-        | Record::Host(_)
-        | Record::Datastore(_)
-        | Record::Volume(_) => return Ok(()),
+        Record::ContainerVm(_) | Record::Host(_) | Record::Datastore(_) | Record::Volume(_) => {
+            return Ok(());
+        }
     };
     plan.push(command)
 }

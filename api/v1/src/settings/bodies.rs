@@ -47,6 +47,9 @@ pub struct Settings {
     #[serde(default)]
     #[schemars(length(max = OBJECTS_MAX))]
     pub services: Vec<Owned<ServiceSettings>>,
+    #[serde(default)]
+    #[schemars(length(max = 1))]
+    pub sign_ins: Vec<Named<super::sign_in::SignInBody>>,
 }
 
 /// The labels that operators set on a host.

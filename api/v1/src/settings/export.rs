@@ -26,6 +26,7 @@ pub enum Kind {
     ContainerNetwork,
     Rule,
     Service,
+    SignIn,
 }
 
 impl Kind {
@@ -39,6 +40,7 @@ impl Kind {
             Kind::ContainerNetwork => "container-network",
             Kind::Rule => "rule",
             Kind::Service => "service",
+            Kind::SignIn => "sign-in",
         }
     }
 
@@ -127,6 +129,13 @@ pub fn objects(fleet: &Fleet) -> Result<Objects, Problem> {
     for host in fleet.hosts() {
         let settings = json!({"name": host.facts.name, "labels": host.meta.labels});
         all.insert(Key::named(Kind::Host, &host.facts.name), Object { record: None, settings });
+    }
+    if let Some(own) = fleet.sign_in() {
+        let settings = json!(super::sign_in::export(fleet, own));
+        all.insert(
+            Key::named(Kind::SignIn, &own.name),
+            Object { record: Some(Record::Cell), settings },
+        );
     }
     add_rules(fleet, EndpointId::SYSTEM, &mut all);
     for endpoint in fleet.endpoints().filter(|endpoint| !endpoint.deleting) {

@@ -8,6 +8,7 @@
 //! | `objects` | the commands for one object |
 //! | `apply` | the order of the commands for a whole input, and pruning |
 //! | `sets` | the objects that an input may prune |
+//! | `sign_in` | the identity provider |
 //! | `waiting` | the objects that need hosts which have not joined |
 //! | `services` | the changes to services, which follow the commands |
 
@@ -18,6 +19,7 @@ pub mod objects;
 pub mod plan;
 mod services;
 mod sets;
+mod sign_in;
 mod waiting;
 
 use super::api::in_background;

@@ -1,7 +1,7 @@
 //! Configuration of `berth scheduler`.
 
 use super::listener::ListenerSection;
-use super::tls::TlsSection;
+use super::tls::{PublicTlsSection, TlsSection};
 use super::{Configuration, Role};
 use berth_model::{ClusterPolicy, Permille, Strategy};
 use berth_scheduler::backup::schedule::BackupOptions;
@@ -24,6 +24,9 @@ pub struct SchedulerConfig {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret_keys: Option<PathBuf>,
     pub tls: TlsSection,
+    /// A certificate from another CA for the console and both APIs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub public_tls: Option<PublicTlsSection>,
     pub raft: RaftSection,
     pub nodes: NodesSection,
     pub api: ListenerSection,
@@ -436,6 +439,14 @@ impl Configuration for SchedulerConfig {
                  running cell",
                 self.replica
             ));
+        }
+        if self.public_tls.is_some()
+            && !self.api.listener("api")?.tls
+            && !self.docker.listener().listener("docker")?.tls
+        {
+            return Err(
+                "public_tls has no effect without TLS; set api.tls or docker.tls".to_owned()
+            );
         }
         if self.raft.snapshot_bytes_per_second < 64 << 10 {
             return Err("raft.snapshot_bytes_per_second must be at least 65536".to_owned());

@@ -16,6 +16,15 @@ pub struct TlsSection {
     pub key: PathBuf,
 }
 
+/// PEM files from a CA that browsers trust. They are read again when they change.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PublicTlsSection {
+    /// The certificate, followed by its intermediates.
+    pub certificate: PathBuf,
+    pub key: PathBuf,
+}
+
 impl TlsSection {
     pub fn files(&self) -> berth_wire::tls::TlsFiles {
         berth_wire::tls::TlsFiles {

@@ -100,7 +100,10 @@ fn reset(path: &str, listing: &str) -> Result<()> {
     fs::create_dir_all(&saved).with_context(|| format!("cannot create {saved}"))?;
     let conflicts = pull::pull(&paths, Some(Path::new(&saved)), false)?;
     ensure!(conflicts.is_empty(), "cannot save{}", files::format_path_list(&conflicts));
+    #[cfg(target_os = "linux")]
     rustix::fs::syncfs(fs::File::open(&saved)?)?;
+    #[cfg(not(target_os = "linux"))]
+    rustix::fs::sync();
     files::remove(&paths, true)?;
     progress::line(&format!(
         "{} was deleted after `down --volumes`, so it starts empty; its old data is in {}",

@@ -7,7 +7,7 @@ pub(super) mod engine;
 pub(super) mod relay;
 
 use super::docker;
-use crate::setup::context::{DockerContext, parse_name};
+use crate::contexts::docker::{DockerContext, parse_name};
 use crate::verbs::output;
 use anyhow::{Context, Result, bail, ensure};
 use berth_cli_base::{clock, progress};

@@ -22,6 +22,7 @@ impl Secret {
         Ok(self.0.trim().parse()?)
     }
 
+    #[cfg(server)]
     pub fn text(&self) -> &str {
         self.0.trim()
     }

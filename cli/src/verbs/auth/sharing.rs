@@ -18,7 +18,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 #[command(after_help = "Examples:\n  berth ca share\n  berth ca share --dns-name berth.example")]
 pub struct Arguments {
     /// DNS name that resolves to all schedulers. Their certificates and new Docker contexts get it.
-    #[arg(long, value_name = "NAME", value_parser = crate::setup::parse_dns_name)]
+    #[arg(long, value_name = "NAME", value_parser = berth_cli_base::names::parse_dns_name)]
     dns_name: Option<String>,
     /// Give the key to no further scheduler, to keep the CA offline.
     #[arg(long, conflicts_with = "dns_name")]

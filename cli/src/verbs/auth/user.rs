@@ -14,7 +14,15 @@ use berth_client::view::CredentialView;
 /// earlier release appears at its first use.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Verb {
-    /// Revoke all certificates and tokens of users.
+    /// Let removed users sign in again.
+    Allow {
+        /// Names of the holders.
+        #[arg(required = true)]
+        names: Vec<String>,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// Revoke all certificates and tokens of users, and refuse their sign-ins.
     #[command(after_help = "Examples:\n  berth user delete alice")]
     Remove {
         /// Names of the holders.
@@ -42,7 +50,21 @@ pub const CREDENTIALS: Columns<CredentialView> = Columns {
     name: |_| "",
 };
 
-pub async fn run(Verb::Remove { names, connection }: Verb) -> Result<()> {
+pub async fn run(verb: Verb) -> Result<()> {
+    match verb {
+        Verb::Remove { names, connection } => remove(&names, &connection).await,
+        Verb::Allow { names, connection } => {
+            let client = connection.client()?;
+            let one = async |name: &str| {
+                client.allow_user(name).await?;
+                output::line(&format!("{name} may sign in again"))
+            };
+            several::each(&names, one).await
+        }
+    }
+}
+
+async fn remove(names: &[String], connection: &Connection) -> Result<()> {
     let client = connection.client()?;
     let one = async |name: &str| {
         let removed = client.remove_user(name).await;
@@ -58,7 +80,10 @@ pub async fn run(Verb::Remove { names, connection }: Verb) -> Result<()> {
             ))?;
             get::print_all(&CREDENTIALS, removed.to_review, Format::Table)?;
         }
+        if removed.refuses_sign_in {
+            output::line(&format!("\n{name} cannot sign in until `berth user allow {name}`."))?;
+        }
         Ok(())
     };
-    several::each(&names, one).await
+    several::each(names, one).await
 }

@@ -69,7 +69,7 @@ pub struct NewReplica {
     #[arg(value_name = "NEW")]
     id: u64,
     /// HOST:PORT at which other replicas reach the new replica's `raft.listen` socket.
-    #[arg(value_parser = berth_cli_base::config::names::address)]
+    #[arg(value_parser = berth_cli_base::names::address)]
     address: SocketAddr,
 }
 

@@ -30,7 +30,7 @@ pub struct RestoreArguments {
     replica: u64,
     /// Address at which other schedulers will reach the restored scheduler: its `raft.listen`, or
     /// an address that forwards there.
-    #[arg(long, value_name = "ADDRESS:PORT", value_parser = berth_cli_base::config::names::address)]
+    #[arg(long, value_name = "ADDRESS:PORT", value_parser = berth_cli_base::names::address)]
     address: SocketAddr,
 }
 

@@ -127,9 +127,7 @@ const NONE: &str = "none";
 const UNLIMITED: &str = "unlimited";
 
 fn parse_addresses(text: &str) -> Result<Addresses, String> {
-    let one = |text: &str| {
-        berth_cli_base::config::names::address(text).map(|address| address.to_string())
-    };
+    let one = |text: &str| berth_cli_base::names::address(text).map(|address| address.to_string());
     text.split(',').filter(|_| text != NONE).map(one).collect::<Result<_, _>>().map(Addresses)
 }
 

@@ -8,6 +8,7 @@ use crate::verbs::volume::recover;
 use crate::verbs::{drain, get, mobility, output, selector, several};
 use anyhow::{Context, Result};
 use berth_client::view::PreviewRequest;
+#[cfg(server)]
 use berth_local_cell::power;
 
 use berth_client::WriteOptions;
@@ -96,8 +97,10 @@ pub enum HostVerb {
     /// Kills its processes and container VMs. It stays off until `berth host revive`.
     #[command(after_help = "Examples:\n  \
         berth host kill h2")]
+    #[cfg(server)]
     Kill(power::PowerArguments),
     /// Start a host again after `berth host kill`.
+    #[cfg(server)]
     Revive(power::PowerArguments),
     /// Delete unresponsive hosts that have nothing placed on them.
     Delete {
@@ -107,6 +110,7 @@ pub enum HostVerb {
         #[command(flatten)]
         connection: Connection,
     },
+    #[cfg(server)]
     Rejoin(crate::verbs::cell::rejoin::Arguments),
     /// Stop waiting for a lost host to report its VMs after a restore.
     ///
@@ -189,6 +193,7 @@ berth cluster failover east --none")]
 
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum DatastoreVerb {
+    #[cfg(server)]
     Add(crate::setup::datastore::Arguments),
 
     /// Stop or resume new placements on a datastore.
@@ -272,6 +277,7 @@ pub async fn host(verb: HostVerb) -> Result<()> {
         HostVerb::Shutdown(arguments) => mobility::drain::shut_down(arguments, false).await,
         HostVerb::Reboot(arguments) => mobility::drain::shut_down(arguments, true).await,
         HostVerb::Fence(arguments) => incident::fence(arguments).await,
+        #[cfg(server)]
         HostVerb::Kill(arguments) => {
             power::kill(&arguments).await?;
             let host = &arguments.host;
@@ -279,6 +285,7 @@ pub async fn host(verb: HostVerb) -> Result<()> {
                 "{host} killed; watch with `berth status` or `berth ui`, and undo with `berth host revive {host}`"
             ))
         }
+        #[cfg(server)]
         HostVerb::Revive(arguments) => {
             power::revive(&arguments).await?;
             output::line(&format!("{} is running", arguments.host))
@@ -292,6 +299,7 @@ pub async fn host(verb: HostVerb) -> Result<()> {
             };
             several::each(&hosts, one).await
         }
+        #[cfg(server)]
         HostVerb::Rejoin(arguments) => crate::verbs::cell::rejoin::run(arguments).await,
         HostVerb::GiveUp { host, connection } => {
             let response = connection.client()?.give_up_host(&host, &OPTIONS).await;
@@ -345,6 +353,7 @@ pub async fn datastore(verb: DatastoreVerb) -> Result<()> {
     let (datastore, off, connection) = match verb {
         DatastoreVerb::Maintenance { datastore, off, connection } => (datastore, off, connection),
         DatastoreVerb::Undrain { datastore, connection } => (datastore, true, connection),
+        #[cfg(server)]
         DatastoreVerb::Add(arguments) => return crate::setup::datastore::run(arguments).await,
         DatastoreVerb::Recover(arguments) => return recover::run(arguments).await,
         DatastoreVerb::Drain(arguments) => return drain::run(arguments).await,

@@ -10,8 +10,9 @@
 //! A Docker context cannot carry a token, so without a client certificate the token is stored in
 //! `config.json`.
 
-use crate::setup::context::{DockerContext, holder_name, write_private};
+use crate::contexts::docker::{DockerContext, holder_name};
 use anyhow::{Context, Result, ensure};
+use berth_cli_base::files::write_private;
 use berth_cli_base::progress;
 use berth_client::view::{
     CertificateRequest, CertifiedRole, EndpointView, GrantView, TokenRequest,
@@ -121,7 +122,8 @@ impl Handover {
         holder: Option<String>,
     ) -> Result<(DockerContext, bool)> {
         let (mut scheduler_address, has_tls) = docker_address(client).await?;
-        if let Some(name) = client.signing().await.ok().and_then(|it| it.dns_name) {
+        let signing = client.signing().await.unwrap_or_default();
+        if let Some(name) = signing.dns_name.filter(|_| !signing.is_dns_name_public) {
             scheduler_address.replace_range(..scheduler_address.rfind(':').unwrap_or(0), &name);
         }
         let host =
@@ -154,7 +156,12 @@ impl Handover {
         let name =
             if is_usable { endpoint.name.clone() } else { format!("berth-{}", endpoint.name) };
         let has_certificate = tls.len() > 1;
-        Ok((DockerContext::new(name, &endpoint.meta.cell, host, tls), has_certificate))
+        let own = || client.each().map(|(url, _)| url.to_owned()).collect();
+        let api = Some(signing.api).filter(|it| !it.is_empty()).unwrap_or_else(own);
+        Ok((
+            DockerContext::new(name, &endpoint.meta.cell, host, tls).with_api(&api),
+            has_certificate,
+        ))
     }
 }
 

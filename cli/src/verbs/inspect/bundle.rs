@@ -5,10 +5,10 @@
 //! the archive and does not stop the collection.
 
 use super::redact;
-use crate::setup::context::write_private;
 use crate::verbs::connection::Connection;
 use crate::verbs::output;
 use anyhow::{Context, Result, ensure};
+use berth_cli_base::files::write_private;
 use berth_cli_base::{clock, pages, progress};
 use berth_client::{Client, ClientError, ListQuery};
 use berth_local_cell::cell_file::CellFile;

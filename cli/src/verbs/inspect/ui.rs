@@ -1,9 +1,9 @@
 //! `berth ui`: opens the web console, signed in with a short-lived token.
 
-use crate::setup::context::write_private;
 use crate::verbs::connection::Connection;
 use crate::verbs::output;
 use anyhow::{Context, Result, ensure};
+use berth_cli_base::files::write_private;
 use berth_cli_base::{progress, units};
 use berth_client::Client;
 use berth_client::view::{CallerView, GrantView, TokenRequest};
@@ -12,8 +12,8 @@ use std::process::{Command, Stdio};
 
 /// Open the web console in a browser, signed in.
 ///
-/// An admin gets a new token that expires. Anyone else signs in with their own token. The link
-/// contains the token, so do not share it.
+/// An admin, or the holder of a certificate, gets a new token that expires. Anyone else signs in with their own
+/// token. The link contains the token, so do not share it.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
     berth ui\n  \
@@ -43,11 +43,12 @@ pub async fn run(arguments: Arguments) -> Result<()> {
             );
         }
         Err(error) => {
-            let own_token = arguments.connection.credential()?;
-            own_token
-                .ok_or(error)
-                .context("cannot create a token for the console; pass one with --token-file")?
-                .reveal()
+            let token = match arguments.connection.credential()? {
+                Some(own) => Ok(own.reveal()),
+                None if caller.role == Access::Admin => Err(error),
+                None => client.caller_token().await.map(|it| it.secret).map_err(Into::into),
+            };
+            token.context("cannot create a token for the console; pass one with --token-file")?
         }
     };
     // Put the token in the URL fragment, which browsers do not send to the server.
@@ -85,9 +86,10 @@ async fn new_token(client: &Client, caller: &CallerView, arguments: &Arguments) 
 
 /// Opens `link` in a browser by way of a private HTML file that redirects to it. `link` contains an
 /// API token, which other local users could read if it were on the browser's command line.
-fn open(link: &str) -> Result<()> {
+pub fn open(link: &str) -> Result<()> {
     let is_set = |name| std::env::var_os(name).filter(|value| !value.is_empty());
     let desktop = is_set("DISPLAY").or(is_set("WAYLAND_DISPLAY")).map(|_| "xdg-open".into());
+    let desktop = cfg!(target_os = "macos").then(|| "open".into()).or(desktop);
     let browser =
         is_set("BROWSER").or(desktop).context("there is no desktop, and BROWSER is not set")?;
     let file = std::env::home_dir()

@@ -19,7 +19,7 @@ use std::path::PathBuf;
 const DRIFT_STATUS: i32 = 3;
 
 /// Each kind of object in a file, with the name of its list in the API.
-const KINDS: [(&str, &str); 8] = [
+const KINDS: [(&str, &str); 9] = [
     ("cluster", "clusters"),
     ("host", "hosts"),
     ("endpoint", "endpoints"),
@@ -28,6 +28,7 @@ const KINDS: [(&str, &str); 8] = [
     ("container-network", "container_networks"),
     ("rule", "rules"),
     ("service", "services"),
+    ("sign-in", "sign_ins"),
 ];
 
 /// Create or replace settings from YAML or JSON files.
@@ -83,6 +84,9 @@ pub async fn apply(arguments: ApplyArguments) -> Result<()> {
         }
     };
     super::warnings::of_settings(&client, &body).await;
+    if !options.dry_run && body.get("sign_ins").is_some() {
+        super::warnings::of_provider(&client).await;
+    }
     match connection.output {
         Format::Table => output::text(&diff(&view)),
         Format::Json | Format::Yaml => output::structured(connection.output, &view),

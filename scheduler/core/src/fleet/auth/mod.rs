@@ -1,5 +1,6 @@
 //! Tokens and revoked certificates.
 
 pub(super) mod revocations;
+mod sign_in;
 pub(super) mod tokens;
 mod users;

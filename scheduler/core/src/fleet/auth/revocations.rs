@@ -122,6 +122,7 @@ impl Fleet {
             return Err(invalid(&holder, rule));
         }
         self.revoked = RevocationList::new(entries);
+        self.end_certified_sessions(&holder);
         Ok(Change::CertificatesRevoked { at: until })
     }
 

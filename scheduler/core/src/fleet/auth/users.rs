@@ -1,4 +1,4 @@
-//! The holders of credentials. A user is only a name on certificates and tokens, and has no record.
+//! The holders of credentials. A user is a name on certificates and tokens.
 
 use super::revocations::ENDPOINT_CERTIFIED_MS;
 use crate::fleet::admit::invalid;
@@ -70,6 +70,19 @@ impl Fleet {
                 for id in Vec::from_iter(held.map(|it| it.id)) {
                     self.revoke_token(id)?;
                 }
+                if self.sign_in().is_some() || !self.accounts().names.is_empty() {
+                    self.change_accounts(at, |it| _ = it.removed.insert(name));
+                }
+            }
+            CredentialCommand::AllowUser(name) => {
+                self.change_accounts(at, |it| _ = it.removed.remove(&name));
+            }
+            CredentialCommand::SetSignIn(new) => return Ok(self.set_sign_in(at, new)),
+            CredentialCommand::SignIn { new, subject, name } => {
+                return self.open_signed_in_session(at, new, subject, name);
+            }
+            CredentialCommand::OpenSession { new, subject } => {
+                return self.open_certified_session(at, new, &subject);
             }
             CredentialCommand::SetSigning(signing) => {
                 self.change_extension(at, Record::Cell, |it| it.set(Setting::Signing(signing)));

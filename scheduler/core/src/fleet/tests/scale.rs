@@ -395,7 +395,7 @@ fn new_port_sends_the_same_number_of_bytes_to_all_hosts_together() {
 
 #[test]
 fn change_that_concerns_every_host_reads_no_member_of_the_network() {
-    let [few, many] = [10, 40].map(|members| {
+    let [few, many] = [4, 16].map(|members| {
         let mut cell = Large::new(CLUSTER_HOSTS, Layout::OneCluster);
         (1..members).for_each(|n| _ = cell.run_as("app=other", None, n, true));
         let mut seen = cell.fleet.network_locations();

@@ -236,3 +236,21 @@ fn encodings_for_incomplete_restores_are_stable() {
     expect!["04100202020202020202020202020202020224"]
         .assert_eq(&hex(&encode(&(command, Setting::Unrestored))));
 }
+
+#[test]
+fn encodings_for_sign_in_are_stable() {
+    use super::super::users::{provider, session};
+    use berth_model::auth::credentials::CredentialCommand::*;
+    use berth_model::auth::{certificate::CertificateSubject, sign_in::Accounts};
+    let text = || "a".to_owned();
+    let commands = [
+        SetSignIn(Some(provider())),
+        SignIn { new: session(1), subject: text(), name: "b".to_owned() },
+        AllowUser(text()),
+        OpenSession { new: session(2), subject: CertificateSubject::of_user("c") },
+    ];
+    let accounts = Accounts { names: [(text(), "b".to_owned())].into(), removed: [text()].into() };
+    let settings = [Setting::SignIn(provider().into()), Setting::Accounts(accounts.into())];
+    let problem = berth_model::self_check::SchedulerProblem::PublicCertificate(text());
+    expect![""].assert_eq(&hex(&encode(&(commands, settings, problem))));
+}

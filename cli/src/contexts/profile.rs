@@ -1,55 +1,71 @@
-//! A user's default connection, which follows the cell's list of schedulers.
+//! A stored connection, which follows the cell's list of schedulers.
 
-use crate::setup::context::write_private;
 use anyhow::{Context, Result};
+use berth_cli_base::files::write_private;
+use berth_client::Client;
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
-/// Default connection settings, used if `--api` is not set. `berth context create --admin` writes
-/// them.
-#[derive(serde::Serialize, serde::Deserialize)]
+/// The connection settings of one context. The default one has only the first four, which earlier releases read.
+#[derive(Default, serde::Serialize, serde::Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Profile {
     pub api: Vec<String>,
     pub ca: Option<PathBuf>,
     pub certificate: Option<PathBuf>,
     pub key: Option<PathBuf>,
+    pub token_file: Option<PathBuf>,
+    pub cell: Option<String>,
+    pub expires_at_ms: Option<u64>,
+    /// The flags that the next `berth login` repeats.
+    pub endpoint: Option<String>,
+    pub docker_host: Option<String>,
+    /// `None` for a Docker context.
+    #[serde(skip)]
+    pub file: Option<PathBuf>,
 }
 
+/// The file that [`Profile::learn`] changes.
+static FOLLOWED: OnceLock<PathBuf> = OnceLock::new();
+
 impl Profile {
-    /// Path of the file with the default connection settings, relative to the home directory.
+    /// Path of the default profile, relative to the home directory. `berth context create --admin` writes it.
     pub const FILE: &str = ".config/berth/client.toml";
 
-    pub fn load() -> Result<Option<Profile>> {
-        let Some(file) = Self::path() else { return Ok(None) };
+    pub fn load(file: &Path) -> Result<Option<Profile>> {
+        let Ok(file) = file.canonicalize() else { return Ok(None) };
         let read = || anyhow::Ok(toml::from_str(&std::fs::read_to_string(&file)?)?);
-        read().map(Some).with_context(|| format!("cannot read {}", file.display()))
+        let profile: Profile = read().with_context(|| format!("cannot read {}", file.display()))?;
+        Ok(Some(Profile { file: Some(file), ..profile }))
+    }
+
+    /// Keeps the URLs in a profile's file current. One process follows one file.
+    pub fn follow(file: PathBuf, client: Client) -> Client {
+        FOLLOWED.get_or_init(|| file);
+        client.on_schedulers(Profile::learn)
     }
 
     /// Stores the schedulers that `responder` has listed. A profile that is read-only or another user's stays as it is.
-    pub fn learn(responder: &str, listed: &[&str]) {
+    fn learn(responder: &str, listed: &[&str]) {
         let update = || {
-            let file = Self::path()?;
+            let file = FOLLOWED.get()?;
             file.metadata().ok().filter(|it| {
                 it.uid() == rustix::process::geteuid().as_raw() && !it.permissions().readonly()
             })?;
             let mut document: toml_edit::DocumentMut =
-                std::fs::read_to_string(&file).ok()?.parse().ok()?;
+                std::fs::read_to_string(file).ok()?.parse().ok()?;
             let old = Vec::from_iter(
                 document.get("api")?.as_array()?.iter().filter_map(|it| it.as_str()),
             );
             let new = Some(merged(&old, responder, listed))
                 .filter(|it| *it != old && !listed.is_empty())?;
             document["api"] = toml_edit::value(toml_edit::Array::from_iter(new));
-            write_private(&file, document.to_string().as_bytes()).ok()
+            write_private(file, document.to_string().as_bytes()).ok()
         };
         static ONCE: std::sync::Once = std::sync::Once::new();
         ONCE.call_once(|| update().unwrap_or_default());
-    }
-
-    fn path() -> Option<PathBuf> {
-        std::env::home_dir()?.join(Self::FILE).canonicalize().ok()
     }
 }
 
