@@ -131,6 +131,19 @@ fn pure_crates_have_no_runtime_dependencies() {
 }
 
 #[test]
+fn client_only_build_has_neither_scheduler_nor_node() {
+    let mut cargo = std::process::Command::new(env!("CARGO"));
+    cargo
+        .args(["tree", "--package=berth-cli", "--edges=normal", "--prefix=none"])
+        .current_dir(root());
+    let tree = String::from_utf8(cargo.output().unwrap().stdout).unwrap();
+    let own = BTreeSet::from_iter(
+        tree.lines().filter_map(|it| it.strip_prefix("berth-")?.split(' ').next()),
+    );
+    assert_eq!(own, ["cli", "cli-base", "client", "model", "wire"].into());
+}
+
+#[test]
 fn operations_depend_on_no_http_library() {
     let metadata = metadata();
     let packages = metadata.workspace_packages();

@@ -27,7 +27,7 @@ fn clippy(workspace: &Workspace) -> Result<()> {
     let runs = [
         (Profile::Dev, &["--workspace", "--all-targets"][..]),
         (Profile::Minimal, &["--package=berth"]),
-        (Profile::Dev, &["--package=berth-cli", "--features=client"]),
+        (Profile::Dev, &["--package=berth-cli"]),
     ];
     runs.into_iter().try_for_each(|(profile, selection)| {
         let mut cargo = workspace.cargo(["clippy", "--quiet", "--keep-going"]);
