@@ -456,6 +456,17 @@ export interface components {
             uid?: number | null;
         };
         Finding: "suspect" | "agent-down" | "partitioned" | "isolated" | "dead" | "unheard" | "datastore-lost";
+        GrantView: {
+            kind: "api";
+            role: components["schemas"]["Access"];
+        } | {
+            host?: string | null;
+            kind: "join-node";
+            uses?: number;
+        } | {
+            kind: "join-scheduler";
+            replica: number;
+        };
         HaGuarantee: "exactly-one" | "at-least-one" | "off";
         HaMigration: "live" | "cold" | "never";
         HaRequest: {
@@ -707,6 +718,21 @@ export interface components {
             out_bytes_per_second?: number | null;
         };
         NetworkKind: "none" | "egress" | "attached";
+        NewTokenView: {
+            cell: string;
+            created: components["schemas"]["OpaqueRevision"];
+            created_at_ms: number;
+            endpoint: string;
+            expires_at_ms?: number | null;
+            grant: components["schemas"]["GrantView"];
+            id: string;
+            labels: {
+                [key: string]: string;
+            };
+            modified: components["schemas"]["OpaqueRevision"];
+            name: string;
+            secret: string;
+        };
         NicView: {
             address?: string | null;
             mac_address: string;
@@ -1107,6 +1133,24 @@ export interface components {
         ShutdownRequest: {
             policy?: components["schemas"]["ShutdownPolicy"] | null;
             reboot?: boolean;
+        };
+        SignInStartView: {
+            check: string;
+            expires_in_seconds: number;
+            interval_seconds: number;
+            secret: string;
+            url: string;
+        };
+        SignInView: {
+            cell: string;
+            docker_port?: number | null;
+            docker_tls: boolean;
+            provider?: string | null;
+        };
+        SignedInView: {
+            endpoints: string[];
+            slow_down: boolean;
+            token?: components["schemas"]["NewTokenView"] | null;
         };
         StateView: {
             phase: "pending";

@@ -115,6 +115,7 @@ test("berth login outlasts the provider, and ends with the user's removal", asyn
   expect(outcome).toContain("You are operator of endpoint shop");
   await provider.stop();
   expect(await berth("get", "container-vms")).toMatch(/^(?!.*kafka).*cart-1/s);
+  expect(await berth("context", "list")).toContain("127.0.0.1-28101 *");
   expect(await berth("login")).toContain("cannot use the identity provider");
   expect(await cell.berth("status")).toContain("Health");
   await page.goto((await berth("ui", "--no-browser")).trim());

@@ -121,7 +121,7 @@ fn log_in(cell: &Machines) {
     let dana = |line: &str| cell.run(LAPTOP, &format!("{DANA}; {line}"));
     let as_dana = |line: &str| cell.ok(LAPTOP, &format!("{DANA}; {line}"));
     let serves = |serial: u8| {
-        for port in [7101, 2376] {
+        for port in [7101, 7111] {
             let connect =
                 format!("openssl s_client -connect berth.corp.example:{port} < /dev/null");
             cell.until(
@@ -150,6 +150,7 @@ fn log_in(cell: &Machines) {
         "docker network create danas; docker ps | grep web; berth get container-vms | grep web; berth ui --no-browser",
     );
     refused(&dana("berth get hosts"), "your own endpoint");
+    as_dana("berth get container-vms --api https://10.84.61.3:7101");
     let by_address = "berth login 10.84.61.2 --name second --token-file $COMMON/viewer";
     refused(&dana(&format!("{by_address} < /dev/null")), "--fingerprint");
     refused(

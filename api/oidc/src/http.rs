@@ -34,7 +34,7 @@ impl Http {
         if issuer.query().or(issuer.fragment()).or(issuer.password()).is_some() {
             return Err(invalid("issuer", "must have no query, fragment or password".to_owned()));
         }
-        let trust = Trust::by_name(settings.ca.as_deref(), None)
+        let trust = Trust::by_name(&[settings.ca.as_deref()], None)
             .map_err(|it| invalid("ca", it.to_string()))?;
         let builder = reqwest::Client::builder()
             .use_preconfigured_tls((*trust.client_config()).clone())

@@ -158,23 +158,28 @@ impl Provider {
             .client
             .clone()
             .set_device_authorization_url(self.device_url.clone().ok_or_else(lacks)?);
+        // Keycloak requires PKCE here too, if the client has it. Other providers ignore the parameters.
+        let (challenge, verifier) = PkceCodeChallenge::new_random_sha256();
         let request = client.exchange_device_code().add_scopes(self.scopes.clone());
+        let request = request.add_extra_param("code_challenge", challenge.as_str());
+        let request = request.add_extra_param("code_challenge_method", "S256");
         let device: oidc::CoreDeviceAuthorizationResponse =
             request.request_async(&self.http).await.map_err(|it| unavailable(&it))?;
         let (complete, mut started) = (device.verification_uri_complete(), Started::default());
         started.url = complete
             .map_or_else(|| device.verification_uri().to_string(), |it| it.secret().clone());
         self.http.check(&started.url.parse().map_err(|it| unavailable(&it))?)?;
-        (started.secret, started.check) =
-            (device.device_code().secret().clone(), device.user_code().secret().clone());
+        started.secret = format!("{}.{}", verifier.secret(), device.device_code().secret());
+        started.check.clone_from(device.user_code().secret());
         started.interval_seconds = device.interval().as_secs();
         started.expires_in_seconds = device.expires_in().as_secs();
         Ok(started)
     }
 
     /// Asks the provider once whether the user has approved.
-    pub async fn poll_device_flow(&self, device_code: &str) -> Result<Poll, SignInError> {
+    pub async fn poll_device_flow(&self, secret: &str) -> Result<Poll, SignInError> {
         const INTERVAL: Duration = Duration::from_secs(1);
+        let (verifier, device_code) = secret.split_once('.').unwrap_or_default();
         let device = json!({
             "device_code": device_code, "user_code": "", "verification_uri": self.settings.issuer,
             "expires_in": 60, "interval": INTERVAL.as_secs(),
@@ -189,6 +194,7 @@ impl Provider {
         };
         let request =
             self.client.exchange_device_access_token(&device).map_err(|it| unavailable(&it))?;
+        let request = request.add_extra_param("code_verifier", verifier);
         let tokens = tokio::select! {
             tokens = request.request_async(&self.http, sleep, None) => tokens.map_err(|it| refused(&it))?,
             Some(time) = pause.recv() => return Ok(Poll::Pending { slow_down: time > INTERVAL }),

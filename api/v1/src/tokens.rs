@@ -19,7 +19,7 @@ use berth_model::auth::credentials::CredentialCommand;
 use berth_model::auth::token::{JoinToken, Joiner};
 use berth_model::command::{CommandBody, NewToken, Principal};
 use berth_model::view::{GrantView, ListView, NewTokenView, TokenRequest, TokenView, bounds};
-use berth_model::{Access, Credential, EndpointId, FeatureLevel, Grant};
+use berth_model::{Access, Credential, EndpointId, FeatureLevel, Grant, Token};
 use berth_scheduler_core::fleet::Fleet;
 
 const NAME: Parameter = Parameter::path("token", bounds::NAME, "Name or id of a token.", "spare");
@@ -129,14 +129,9 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
         }
     };
     let id = credential.id();
-    let new = NewToken {
-        id,
-        name: body.name,
-        endpoint,
-        grant,
-        digest: credential.digest(),
-        lifetime_ms: lifetime_ms(&call, &reading.fleet, body.lifetime_seconds)?,
-    };
+    let lifetime_ms = lifetime_ms(&call, &reading.fleet, &grant, body.lifetime_seconds)?;
+    let new =
+        NewToken { id, name: body.name, endpoint, grant, digest: credential.digest(), lifetime_ms };
     let api = &call.api;
     let create = if reading.fleet.feature_level() >= FeatureLevel::SAFEGUARDS
         || call.text(users::HOLDER.name).is_some()
@@ -163,14 +158,22 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
     ))
 }
 
-/// Validates the requested lifetime. A token that a tenant creates must not outlive the token that
-/// authenticates the request.
-fn lifetime_ms(call: &Call, fleet: &Fleet, seconds: Option<u64>) -> Result<Option<u64>, Problem> {
+/// Validates the requested lifetime. A token must not outlive the token that authenticates the request, if a
+/// tenant creates it, or a signed-in admin for their own use.
+fn lifetime_ms(
+    call: &Call,
+    fleet: &Fleet,
+    grant: &Grant,
+    seconds: Option<u64>,
+) -> Result<Option<u64>, Problem> {
     let requested = seconds.map(|seconds| seconds * 1000);
-    let (Some(_), Principal::Token(caller_token)) = (call.caller.endpoint, &call.caller.principal)
-    else {
+    let Principal::Token(caller_token) = &call.caller.principal else { return Ok(requested) };
+    let is_own_session = fleet.token(*caller_token).is_some_and(Token::is_session)
+        && call.text(users::HOLDER.name).is_none()
+        && matches!(grant, Grant::Api(_));
+    if call.caller.endpoint.is_none() && !is_own_session {
         return Ok(requested);
-    };
+    }
     // Tenants may create tokens only from this feature level on. Below it, token names and limits
     // apply to the whole cell instead of per tenant.
     fleet.check_level(FeatureLevel::TENANTS)?;
@@ -182,8 +185,9 @@ fn lifetime_ms(call: &Call, fleet: &Fleet, seconds: Option<u64>) -> Result<Optio
         return Ok(requested);
     }
     let detail = format!(
-        "lifetime_seconds: your own token expires in {} seconds; ask for at most that",
-        left / 1000
+        "lifetime_seconds: your own token expires in {} seconds; ask for at most that{}",
+        left / 1000,
+        if call.caller.endpoint.is_none() { ", or name a program as the holder" } else { "" }
     );
     Err(Problem::new(ProblemKind::Forbidden, detail).at("lifetime_seconds"))
 }

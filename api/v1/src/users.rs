@@ -121,8 +121,8 @@ async fn remove(call: Call) -> Result<HttpResponse, Problem> {
     }
     view.to_review
         .retain(|it| names.contains(&it.creator) || it.holder.is_none() && it.role.is_some());
-    view.refuses_sign_in = fleet.sign_in().is_some();
     let has_signed_in = fleet.accounts().names.values().any(|it| it == name);
+    view.refuses_sign_in = fleet.sign_in().map(|_| has_signed_in);
     if view.revoked.is_empty() && !has_signed_in && !write.has_done(&fleet, STEP) {
         return Err(Problem::not_found(format!(
             "`{name}` holds no valid credential that the cell knows; see `berth user list`. For a certificate that \

@@ -3,11 +3,14 @@
 use super::profile::Profile;
 use anyhow::{Context, Result};
 use berth_cli_base::files::write_private;
+use berth_cli_base::progress;
+use berth_wire::tls::Trust;
 use serde_json::{Map, Value, json};
 use sha2::{Digest as _, Sha256};
 use std::fs;
 use std::net::{Ipv4Addr, TcpStream};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 /// The default port of `/v1`.
 pub const API_PORT: u16 = 7101;
@@ -46,6 +49,29 @@ impl DockerContext {
     /// Records the URLs of `/v1`, so that `berth` can use the context too.
     pub fn with_api(mut self, urls: &[String]) -> Self {
         self.meta["Metadata"][API_KEY] = urls.join(",").into();
+        self
+    }
+
+    /// Drops the cell's CA if the context's host has a public certificate that this machine trusts.
+    pub async fn fit_ca(mut self) -> Self {
+        let url = self.meta["Endpoints"]["docker"]["Host"]
+            .as_str()
+            .unwrap_or_default()
+            .replace("tcp:", "https:");
+        let is_unknown = async |ca| {
+            let pinged = async { ping(&url, &Trust::by_name(&[ca], None)?).await };
+            pinged.await.is_err_and(|error| format!("{error:#}").contains("UnknownIssuer"))
+        };
+        let is_name = reqwest::Url::parse(&url).is_ok_and(|it| it.domain().is_some());
+        let ca = self.tls.iter().find(|it| it.0 == "ca.pem" && is_name).map(|it| it.1.clone());
+        if ca.is_some() && is_unknown(ca.as_deref()).await {
+            match is_unknown(None).await {
+                true => progress::line(&format!(
+                    "warning: {url} has a certificate of another CA, which Docker will refuse; pass an address as --docker-host"
+                )),
+                false => self.tls.retain(|it| it.0 != "ca.pem"),
+            }
+        }
         self
     }
 
@@ -99,6 +125,23 @@ pub fn config_directory() -> Result<PathBuf> {
         .context("there is no home directory; set DOCKER_CONFIG")
 }
 
+/// Checks that the Docker API at `url` accepts a client with this trust.
+pub async fn ping(url: &str, trust: &Trust) -> Result<()> {
+    let client = reqwest::Client::builder().no_proxy().connect_timeout(Duration::from_secs(3));
+    let client = client
+        .timeout(Duration::from_secs(20))
+        .use_preconfigured_tls((*trust.client_config()).clone());
+    let response = client
+        .build()?
+        .get(format!("{url}/_ping"))
+        .send()
+        .await
+        .and_then(reqwest::Response::error_for_status);
+    response.map(drop).with_context(|| {
+        format!("{url} does not work; --docker-host selects another name or address")
+    })
+}
+
 /// Whether Docker has any context of this name.
 pub fn exists(name: &str) -> bool {
     meta(name).is_some()
@@ -140,16 +183,19 @@ pub fn profile(name: &str) -> Option<Profile> {
 /// Returns Docker's current context, if `berth` can use it in place of loopback.
 pub fn implied() -> Option<(String, Profile)> {
     let variable = |name| std::env::var(name).ok().filter(|it| !it.is_empty());
-    let stored =
-        || current(&config_directory().ok()?).filter(|_| variable("DOCKER_HOST").is_none());
-    let name = variable("DOCKER_CONTEXT").or_else(stored)?;
+    let name = variable("DOCKER_CONTEXT").or_else(|| current(&config_directory().ok()?));
+    let name = name.filter(|_| variable("DOCKER_HOST").is_none())?;
     let profile = profile(&name).filter(|it| {
         it.certificate.is_some() && it.api.iter().all(|it| it.starts_with("https:"))
     })?;
     // A guessed URL must not take the place of a scheduler on this machine.
-    let is_guess = meta(&name)?["Metadata"][API_KEY].is_null();
-    (!is_guess || TcpStream::connect((Ipv4Addr::LOCALHOST, API_PORT)).is_err())
-        .then_some((name, profile))
+    if meta(&name)?["Metadata"][API_KEY].is_null() {
+        TcpStream::connect((Ipv4Addr::LOCALHOST, API_PORT)).err()?;
+        progress::line(&format!(
+            "berth: using Docker's context {name}; `berth context use {name}` confirms that"
+        ));
+    }
+    Some((name, profile))
 }
 
 pub fn current(docker: &Path) -> Option<String> {

@@ -2,7 +2,7 @@
 //!
 //! Guarantees: no credential is sent to a server that is not verified. A context of another cell is never replaced.
 
-use super::docker::{self, DockerContext};
+use super::docker::{self, DockerContext, ping};
 use super::profile::Profile;
 use crate::verbs::auth::secret;
 use crate::verbs::output;
@@ -38,10 +38,10 @@ pub struct Arguments {
     #[arg(long, value_parser = docker::parse_name)]
     name: Option<String>,
     /// CA certificate of the cell, or of its public certificate [default: the CAs of this machine].
-    #[arg(long, value_name = "FILE", requires = "url")]
+    #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
     /// SHA-256 fingerprint of the cell's CA certificate, in place of --ca.
-    #[arg(long, conflicts_with = "ca", requires = "url", value_parser = parse_fingerprint)]
+    #[arg(long, conflicts_with = "ca", value_parser = parse_fingerprint)]
     fingerprint: Option<[u8; 32]>,
     /// File with an API token. Only its owner may have access to it.
     #[arg(long, value_name = "FILE")]
@@ -104,7 +104,9 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         .as_ref()
         .map_or(Ok(server.client.clone()), |it| server.client.clone().with_token(it))?;
     let caller = client.caller().await.context("cannot sign in")?;
-    let context = server.docker_context(&client, &name, docker_host.as_deref()).await;
+    let cell_ca = client.authority().await?;
+    let is_public = server.ca.as_deref().is_none_or(|it| Trust::of_cell(it).is_err());
+    let context = server.docker_context(&client, &name, &cell_ca, docker_host.as_deref()).await;
 
     let store = |file: &str, text: &str| {
         let file = directory.join(file);
@@ -115,6 +117,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let profile = Profile {
         api: vec![text_of(&server.url)],
         ca: server.ca.as_deref().map(|it| store("ca.pem", it)).transpose()?,
+        cell_ca: is_public.then(|| store("cell-ca.pem", &cell_ca)).transpose()?,
         token_file: token.map(|it| store("token", &it.reveal())).transpose()?,
         cell: Some(server.facts.cell),
         expires_at_ms,
@@ -162,11 +165,20 @@ impl Server {
             };
             failure = match Server::connect(&url, ca.clone()).await {
                 Ok(server) => return Ok(server),
-                Err(error) if ca.is_none() && is_untrusted(&error) => {
+                Err(error)
+                    if arguments.ca.is_none()
+                        && arguments.fingerprint.is_none()
+                        && is_untrusted(&error) =>
+                {
+                    if ca.is_some() {
+                        progress::line(
+                            "warning: the server's CA has changed since your last sign-in",
+                        );
+                    }
                     return Server::connect(&url, Some(confirm_ca(&url, error).await?)).await;
                 }
                 Err(error) if is_untrusted(&error) => {
-                    error.context("the CA does not fit; pass --ca or --fingerprint")
+                    error.context("the server has a certificate of another CA")
                 }
                 Err(error) => error,
             };
@@ -177,7 +189,7 @@ impl Server {
     async fn connect(url: &Url, ca: Option<String>) -> Result<Server> {
         let of_cell = ca.as_deref().and_then(|it| Trust::of_cell(it).ok());
         let trust = of_cell
-            .map_or_else(|| Trust::by_name(ca.as_deref(), None), Ok)
+            .map_or_else(|| Trust::by_name(&[ca.as_deref()], None), Ok)
             .context("cannot use the CA")?;
         let client = Client::with(&[text_of(url)], Security::Authority(&trust))?;
         // Fail before the sign-in if its token could not be sent.
@@ -240,6 +252,7 @@ impl Server {
         &self,
         client: &Client,
         name: &str,
+        cell_ca: &str,
         host: Option<&str>,
     ) -> Result<DockerContext> {
         let own = self
@@ -253,7 +266,7 @@ impl Server {
                 .with_api(&[text_of(&self.url)])
         };
         if !self.facts.docker_tls {
-            ping(&format!("http://{host}"), &Trust::by_name(None, None)?).await?;
+            ping(&format!("http://{host}"), &Trust::by_name(&[None], None)?).await?;
             progress::line(
                 "warning: the Docker API has no TLS, so Docker acts as a local admin on its default endpoint",
             );
@@ -262,10 +275,10 @@ impl Server {
         let (request, key) = pki::request()?;
         let certificate = client.caller_certificate(request).await?.certificate;
         let mut failure = None;
-        for ca in [self.ca.clone(), Some(client.authority().await?), None] {
+        for ca in [self.ca.clone(), Some(cell_ca.to_owned()), None] {
             match ping(
                 &format!("https://{host}"),
-                &Trust::by_name(ca.as_deref(), Some((&certificate, &key)))?,
+                &Trust::by_name(&[ca.as_deref()], Some((&certificate, &key)))?,
             )
             .await
             {
@@ -281,19 +294,6 @@ impl Server {
         }
         Err(failure.context("no CA was tried")?)
     }
-}
-
-async fn ping(url: &str, trust: &Trust) -> Result<()> {
-    let client = reqwest::Client::builder().no_proxy().timeout(Duration::from_secs(10));
-    let client = client.use_preconfigured_tls((*trust.client_config()).clone()).build()?;
-    let response = client
-        .get(format!("{url}/_ping"))
-        .send()
-        .await
-        .and_then(reqwest::Response::error_for_status);
-    response.map(drop).with_context(|| {
-        format!("{url} does not work; --docker-host selects another name or address")
-    })
 }
 
 /// Fetches the CA certificate that a server claims. Nothing verifies it.

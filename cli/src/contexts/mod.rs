@@ -71,6 +71,9 @@ struct Listed {
 }
 
 pub async fn run(verb: Verb) -> Result<()> {
+    if matches!(verb, Verb::List { .. } | Verb::Show) {
+        warn_of_variables(&["BERTH_API"]);
+    }
     match verb {
         Verb::List { output } => list(output),
         Verb::Show => output::line(&current_name()?),
@@ -105,6 +108,24 @@ pub fn selected(flag: Option<&str>) -> Result<Option<Profile>> {
     }
 }
 
+/// Returns the client of root on a scheduler with TLS.
+#[cfg(server)]
+pub fn root_client() -> Option<Result<berth_client::Client>> {
+    use crate::setup::{Layout, root};
+    let own = root::scheduler(&Layout::system()).ok()?;
+    root::url(&own).starts_with("https:").then(|| root::client(&own))
+}
+
+#[cfg(not(server))]
+pub fn root_client() -> Option<Result<berth_client::Client>> {
+    None
+}
+
+/// Returns Docker's current context, if it is the fallback of a user who has selected none.
+pub fn of_docker() -> Option<(String, Profile)> {
+    docker::implied().filter(|_| root_client().is_none())
+}
+
 fn named(name: &str) -> Result<Profile> {
     let unknown = || {
         format!("there is no context `{name}`; see `berth context list`, or run `berth login URL`")
@@ -125,8 +146,8 @@ fn selection() -> Result<Option<String>> {
 fn current_name() -> Result<String> {
     let variable = std::env::var("BERTH_CONTEXT").ok().filter(|it| !it.is_empty());
     let has_default = home().join(Profile::FILE).exists();
-    let of_docker = || docker::implied().filter(|_| !has_default).map(|(name, _)| name);
-    Ok(variable.or(selection()?).or_else(of_docker).unwrap_or_else(|| DEFAULT.to_owned()))
+    let implied = || Some((!has_default).then(of_docker)??.0);
+    Ok(variable.or(selection()?).or_else(implied).unwrap_or_else(|| DEFAULT.to_owned()))
 }
 
 /// Selects a context for both programs.
@@ -143,21 +164,25 @@ fn select(name: &str) -> Result<()> {
     let file = home().join(SELECTION);
     write_private(&file, text.as_bytes())
         .with_context(|| format!("cannot write {}", file.display()))?;
-    for variable in [
+    warn_of_variables(&[
         "BERTH_API",
         "BERTH_CONTEXT",
         "BERTH_TOKEN",
         "BERTH_TOKEN_FILE",
         "DOCKER_HOST",
         "DOCKER_CONTEXT",
-    ] {
+    ]);
+    Ok(())
+}
+
+fn warn_of_variables(variables: &[&str]) {
+    for variable in variables {
         if std::env::var_os(variable).is_some_and(|it| !it.is_empty()) {
             progress::line(&format!(
                 "warning: {variable} takes precedence over the context; unset it"
             ));
         }
     }
-    Ok(())
 }
 
 fn list(format: Format) -> Result<()> {
@@ -192,6 +217,14 @@ fn all() -> BTreeSet<String> {
 }
 
 fn delete(name: &str) -> Result<()> {
+    let default = Profile::load(&home().join(Profile::FILE)).ok().flatten().and_then(|it| it.key);
+    ensure!(
+        default.is_none() || default != docker::profile(name).and_then(|it| it.key),
+        "~/{} uses the key of {name}; delete that file first",
+        Profile::FILE
+    );
+    // The page that opens the console may have the context's token.
+    let _absent = std::fs::remove_file(home().join(crate::verbs::inspect::ui::PAGE));
     docker::delete(name)?;
     let directory = directory_of(name)?;
     if directory.exists() {

@@ -16,6 +16,8 @@ pub struct Profile {
     pub ca: Option<PathBuf>,
     pub certificate: Option<PathBuf>,
     pub key: Option<PathBuf>,
+    /// Set if `ca` is not the cell's.
+    pub cell_ca: Option<PathBuf>,
     pub token_file: Option<PathBuf>,
     pub cell: Option<String>,
     pub expires_at_ms: Option<u64>,

@@ -25,9 +25,6 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let tls = signing::load_certificate(&config)?;
     let cell = tls.identity().cell.clone();
     founding::check(&arguments.config, &config, &cell)?;
-    if let Some(files) = &config.public_tls {
-        public_certificate::follow(&tls, &files.certificate, &files.key);
-    }
     let registry = Registry::new();
     let api_metrics = ApiMetrics::register(&registry).context("cannot register metrics")?;
     berth_metrics::process::register(&registry).context("cannot register metrics")?;
@@ -35,6 +32,11 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         config.api.listener("api").map_err(anyhow::Error::msg)?,
         config.docker.listener().listener("docker").map_err(anyhow::Error::msg)?,
     );
+    if let Some(files) = &config.public_tls {
+        let has_tls = listeners.0.tls || listeners.1.tls;
+        anyhow::ensure!(has_tls, "public_tls has no effect without TLS; set api.tls or docker.tls");
+        public_certificate::follow(&tls, &files.certificate, &files.key);
+    }
 
     let mut options = options(&config, &cell)?;
     options.api = Some(ListenAddress { address: listeners.0.address, tls: listeners.0.tls });

@@ -184,7 +184,13 @@ async fn issue(create: &Create, user: &str) -> Result<(DockerContext, Vec<String
     let api = Vec::from_iter(
         [url.clone()].into_iter().chain(cell.api.into_iter().filter(|it| *it != url)),
     );
-    Ok((DockerContext::new(create.name.clone(), authority.cell(), &host, tls).with_api(&api), api))
+    Ok((
+        DockerContext::new(create.name.clone(), authority.cell(), &host, tls)
+            .with_api(&api)
+            .fit_ca()
+            .await,
+        api,
+    ))
 }
 
 /// Stores the context, and makes it current unless the user has selected another context or a local

@@ -2,7 +2,7 @@
 
 use super::auth::secret::{self, Secret};
 use super::output::Format;
-use crate::contexts::{self, docker, profile::Profile};
+use crate::contexts::{self, docker, profile::Profile, root_client};
 use anyhow::{Context, Result, ensure};
 use berth_cli_base::{clock, progress};
 use berth_client::{Client, Security};
@@ -40,6 +40,9 @@ pub struct Connection {
     /// Output format.
     #[arg(long, short, value_enum, default_value = "table")]
     pub output: Format,
+    /// Verifies the schedulers' own URLs, if `ca` is a public CA.
+    #[arg(skip)]
+    cell_ca: Option<PathBuf>,
 }
 
 impl Connection {
@@ -79,24 +82,26 @@ impl Connection {
         {
             return Ok(None);
         }
-        let is_bare = self.api.is_empty() && self.ca.is_none() && context.is_none();
-        let of_docker =
-            || docker::implied().filter(|_| is_bare && root_client().is_none()).map(|it| it.1);
-        Ok(contexts::selected(context)?.or_else(of_docker))
+        let is_bare =
+            self.api.is_empty() && self.ca.is_none() && context.is_none() && !self.has_credential();
+        Ok(contexts::selected(context)?.or_else(|| Some(is_bare.then(contexts::of_docker)??.1)))
+    }
+
+    fn has_credential(&self) -> bool {
+        self.certificate.is_some() || self.token.is_some() || self.token_file.is_some()
     }
 
     fn completed_by(&self, profile: Profile) -> Result<Connection> {
         let mut own = self.clone();
-        let has_credential =
-            own.certificate.is_some() || own.token.is_some() || own.token_file.is_some();
         let is_listed =
             own.api.iter().all(|it| profile.api.iter().any(|url| url == it.trim_end_matches('/')));
         if own.certificate.is_none() && own.key.is_none() {
             (own.certificate, own.key) = (profile.certificate, profile.key);
         }
-        own.ca = own.ca.or(profile.ca);
+        own.ca = own.ca.or(profile.cell_ca.clone().filter(|_| !is_listed)).or(profile.ca);
+        own.cell_ca = profile.cell_ca;
         // A public CA also vouches for the servers of other cells, which must not get the token.
-        if !has_credential && (is_listed || own.trusts_cell()) {
+        if !self.has_credential() && (is_listed || own.trusts_cell()) {
             let is_expired = profile.expires_at_ms.is_some_and(|end| end <= clock::wall().0);
             ensure!(!is_expired, "your sign-in has expired; run `berth login`");
             own.token_file = profile.token_file;
@@ -111,12 +116,11 @@ impl Connection {
         if !self.api.is_empty() {
             return self.connect();
         }
-        let has_credential = self.certificate.is_some() || self.token()?.is_some();
         let local = || Connection {
             api: vec![format!("http://127.0.0.1:{}", docker::API_PORT)],
             ..self.clone()
         };
-        (!has_credential).then(root_client).flatten().unwrap_or_else(|| local().connect())
+        (!self.has_credential()).then(root_client).flatten().unwrap_or_else(|| local().connect())
     }
 
     fn token(&self) -> Result<Option<Credential>> {
@@ -166,23 +170,12 @@ impl Connection {
         let read = |file: &PathBuf| {
             std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))
         };
-        let [ca, certificate, key] =
-            [&self.ca, &self.certificate, &self.key].map(|it| it.as_ref().map(read).transpose());
-        let (ca, certificate, key) = (ca.context("cannot use --ca")?, certificate?, key?);
-        Trust::by_name(ca.as_deref(), certificate.as_deref().zip(key.as_deref()))
+        let files = [&self.ca, &self.cell_ca, &self.certificate, &self.key];
+        let [ca, cell_ca, certificate, key] = files.map(|it| it.as_ref().map(read).transpose());
+        let (ca, cell_ca, certificate, key) =
+            (ca.context("cannot use --ca")?, cell_ca?, certificate?, key?);
+        let all = [ca.as_deref(), cell_ca.as_deref().or(ca.as_deref())];
+        Trust::by_name(&all, certificate.as_deref().zip(key.as_deref()))
             .context("cannot use --ca, --certificate or --key")
     }
-}
-
-/// Returns the client of root on a scheduler with TLS.
-#[cfg(server)]
-fn root_client() -> Option<Result<Client>> {
-    use crate::setup::{Layout, root};
-    let own = root::scheduler(&Layout::system()).ok()?;
-    root::url(&own).starts_with("https:").then(|| root::client(&own))
-}
-
-#[cfg(not(server))]
-fn root_client() -> Option<Result<Client>> {
-    None
 }

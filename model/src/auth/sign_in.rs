@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The creator of the tokens that sign-ins yield.
-pub const CREATOR: &str = "sign-in";
+/// The creator of the tokens that sign-ins yield. No holder can have this name.
+pub const CREATOR: &str = "(sign-in)";
 const NAME_MAX: usize = 128;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,6 +37,8 @@ pub struct GroupGrant {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Accounts {
+    /// The last provider. A subject is unique only there.
+    pub issuer: String,
     /// The holder's name for each subject of the provider. It stays when the provider renames the person.
     pub names: BTreeMap<String, String>,
     /// The holders who may not sign in.

@@ -94,6 +94,16 @@ impl Token {
         self.meta.labels.get(super::credentials::HOLDER_LABEL).map(String::as_str)
     }
 
+    /// Whether a sign-in or a certificate has yielded the token.
+    pub fn is_session(&self) -> bool {
+        self.meta.labels.contains_key(super::credentials::CERTIFICATE_LABEL)
+            || self
+                .meta
+                .labels
+                .get(super::credentials::CREATOR_LABEL)
+                .is_some_and(|it| it == super::sign_in::CREATOR)
+    }
+
     /// Whether `presented` matches the token's ID and secret, and the token has not expired.
     pub fn admits(&self, presented: &Credential, now: Timestamp) -> bool {
         let unexpired = self.expires_at.is_none_or(|end| now < end);

@@ -41,9 +41,9 @@ pub struct RemovedUserView {
     pub revoked: Vec<CredentialView>,
     /// The credentials that the user may still have: those created for others, and those without a holder.
     pub to_review: Vec<CredentialView>,
-    /// Whether the cell has an identity provider, at which the user can no longer sign in.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub refuses_sign_in: bool,
+    /// Whether a person has signed in under this name, and is now refused. Absent if the cell has no identity provider.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub refuses_sign_in: Option<bool>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

@@ -35,7 +35,7 @@ pub struct SignInStartRequest {
 pub struct SignInStartView {
     /// The provider's page that the user must open.
     pub url: String,
-    /// The PKCE verifier or the device code. The client keeps it for `POST /v1/sign-in`.
+    /// The PKCE verifier, and any device code. The client keeps it for `POST /v1/sign-in`.
     pub secret: String,
     /// The `state` that the provider must return, or the code that the user must enter in the device flow.
     pub check: String,

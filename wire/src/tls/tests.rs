@@ -376,7 +376,7 @@ async fn public_certificate_serves_its_names_but_not_the_clients_of_the_cells_ca
         (Tls::load(&files).unwrap(), public_files(&pki, &["*.a.example", "b.example"]));
     assert!(server.load_public_certificate(&certificate, &key).unwrap());
     let ca = server.authorities_pem();
-    let [public, docker] = [&pem[..], ca].map(|it| Trust::by_name(Some(it), None).unwrap());
+    let [public, docker] = [&pem[..], ca].map(|it| Trust::by_name(&[Some(it)], None).unwrap());
     for (name, is_public) in [("x.a.example", true), ("B.example", true), ("s1.a.example", false)] {
         assert_eq!(
             (accepts(&public, name, &server).await, accepts(&docker, name, &server).await),

@@ -42,29 +42,31 @@ impl Trust {
         Self::from_certificates(all, Path::new("the pinned authority"))
     }
 
-    /// Verifies a server by its name, as browsers and Docker do: against the CAs in the PEM text `ca`, or else against
-    /// those of the machine. `own` is a client certificate and its key, in PEM.
-    pub fn by_name(ca: Option<&str>, own: Option<(&str, &str)>) -> Result<Self, TlsError> {
-        static MACHINE: LazyLock<Arc<RootCertStore>> = LazyLock::new(|| {
+    /// Verifies a server by its name, as browsers and Docker do: against the CAs in the PEM texts `authorities`, where
+    /// `None` means those of the machine. `own` is a client certificate and its key, in PEM.
+    pub fn by_name(
+        authorities: &[Option<&str>],
+        own: Option<(&str, &str)>,
+    ) -> Result<Self, TlsError> {
+        static MACHINE: LazyLock<RootCertStore> = LazyLock::new(|| {
             let mut roots = RootCertStore::empty();
             roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-            Arc::new(roots)
+            roots
         });
         let parse = |pem: &str| {
             let all = CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>();
             all.ok().filter(|it| !it.is_empty()).ok_or(TlsError::NotPem)
         };
-        let roots = match ca {
-            Some(ca) => {
-                let mut roots = RootCertStore::empty();
-                parse(ca)?
+        let mut roots = RootCertStore::empty();
+        for ca in authorities {
+            match ca {
+                Some(ca) => parse(ca)?
                     .into_iter()
                     .try_for_each(|it| roots.add(it))
-                    .map_err(|_| TlsError::NotPem)?;
-                Arc::new(roots)
+                    .map_err(|_| TlsError::NotPem)?,
+                None => roots.extend(MACHINE.roots.iter().cloned()),
             }
-            None => MACHINE.clone(),
-        };
+        }
         let refused = |source| TlsError::Refused { path: "of the client".into(), source };
         let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
         let builder = builder

@@ -301,7 +301,8 @@ impl Apply<'_> {
             self.before.get(key).and_then(|it| it.record.as_ref()).map(|it| fleet.extension(it));
         self.change(key, |plan| {
             let record = commands(plan)?;
-            if old.is_some_and(|it| !it.applied()) {
+            // Only an apply creates a provider, and only a prune removes it.
+            if old.is_some_and(|it| !it.applied()) && key.kind != Kind::SignIn {
                 return Ok(());
             }
             plan.push(scope.mark(record, old.map(|it| it.applied_sets()).unwrap_or_default(), true))
@@ -421,9 +422,14 @@ fn check_empty(fleet: &Fleet, id: EndpointId) -> Result<(), Problem> {
     let stores = fleet.volume_stores(id).map(|(label, _)| format!("volume store {label}"));
     let schedules = fleet.volume_schedules().filter(|(owner, _, _)| *owner == id);
     let schedules = schedules.map(|(_, name, _)| format!("volume schedule {name}"));
-    let tokens = fleet.tokens().filter(|token| token.meta.endpoint == id);
+    let tokens = fleet.tokens().filter(|token| token.meta.endpoint == id && !token.is_session());
     let tokens = tokens.map(|token| format!("token {}", token.name));
-    let Some(object) = stores.chain(schedules).chain(tokens).next() else { return Ok(()) };
+    let grants =
+        fleet.sign_in().into_iter().flat_map(|it| &it.groups).filter(|it| it.endpoint == id);
+    let groups = grants.map(|it| format!("the sign-in group {}", it.group));
+    let Some(object) = stores.chain(schedules).chain(tokens).chain(groups).next() else {
+        return Ok(());
+    };
     let detail = format!("it still has {object}; remove that first, or list the endpoint");
     Err(Problem::new(ProblemKind::InUse, detail))
 }

@@ -440,14 +440,6 @@ impl Configuration for SchedulerConfig {
                 self.replica
             ));
         }
-        if self.public_tls.is_some()
-            && !self.api.listener("api")?.tls
-            && !self.docker.listener().listener("docker")?.tls
-        {
-            return Err(
-                "public_tls has no effect without TLS; set api.tls or docker.tls".to_owned()
-            );
-        }
         if self.raft.snapshot_bytes_per_second < 64 << 10 {
             return Err("raft.snapshot_bytes_per_second must be at least 65536".to_owned());
         }

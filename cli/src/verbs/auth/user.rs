@@ -80,8 +80,15 @@ async fn remove(names: &[String], connection: &Connection) -> Result<()> {
             ))?;
             get::print_all(&CREDENTIALS, removed.to_review, Format::Table)?;
         }
-        if removed.refuses_sign_in {
-            output::line(&format!("\n{name} cannot sign in until `berth user allow {name}`."))?;
+        match removed.refuses_sign_in {
+            Some(true) => {
+                output::line(&format!("\n{name} cannot sign in until `berth user allow {name}`."))?
+            }
+            Some(false) => output::line(&format!(
+                "\nNobody has signed in as {name}. The person may have another name at the identity provider, and \
+                 can still sign in under that; remove them there too."
+            ))?,
+            None => {}
         }
         Ok(())
     };

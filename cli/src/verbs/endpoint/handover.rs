@@ -159,7 +159,7 @@ impl Handover {
         let own = || client.each().map(|(url, _)| url.to_owned()).collect();
         let api = Some(signing.api).filter(|it| !it.is_empty()).unwrap_or_else(own);
         Ok((
-            DockerContext::new(name, &endpoint.meta.cell, host, tls).with_api(&api),
+            DockerContext::new(name, &endpoint.meta.cell, host, tls).with_api(&api).fit_ca().await,
             has_certificate,
         ))
     }

@@ -10,10 +10,13 @@ use berth_client::view::{CallerView, GrantView, TokenRequest};
 use berth_model::Access;
 use std::process::{Command, Stdio};
 
+/// The page that redirects to a link, relative to the home directory.
+pub const PAGE: &str = ".config/berth/console.html";
+
 /// Open the web console in a browser, signed in.
 ///
-/// An admin, or the holder of a certificate, gets a new token that expires. Anyone else signs in with their own
-/// token. The link contains the token, so do not share it.
+/// After `berth login`, the console gets the token of that login. Otherwise an admin, or the holder of a
+/// certificate, gets a new token that expires. Anyone else signs in with their own token. The link contains the token, so do not share it.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
     berth ui\n  \
@@ -75,6 +78,14 @@ async fn first_responding_scheduler(client: &Client) -> Result<(String, CallerVi
 
 async fn new_token(client: &Client, caller: &CallerView, arguments: &Arguments) -> Result<String> {
     ensure!(caller.role == Access::Admin, "only an admin can create tokens");
+    let flags = &arguments.connection;
+    let has_flag = arguments.role.is_some()
+        || arguments.lifetime.is_some()
+        || flags.token.is_some()
+        || flags.token_file.is_some();
+    if !has_flag && let Some(of_login) = flags.credential()? {
+        return Ok(of_login.reveal());
+    }
     let request = TokenRequest {
         name: format!("console-{:08x}", rand::random::<u32>()),
         grant: GrantView::Api { role: arguments.role.unwrap_or(caller.role) },
@@ -92,9 +103,7 @@ pub fn open(link: &str) -> Result<()> {
     let desktop = cfg!(target_os = "macos").then(|| "open".into()).or(desktop);
     let browser =
         is_set("BROWSER").or(desktop).context("there is no desktop, and BROWSER is not set")?;
-    let file = std::env::home_dir()
-        .context("there is no home directory")?
-        .join(".config/berth/console.html");
+    let file = std::env::home_dir().context("there is no home directory")?.join(PAGE);
     let link = link.replace('&', "&amp;").replace('"', "&quot;");
     let page = format!("<!doctype html><meta http-equiv=\"refresh\" content=\"0;url={link}\">\n");
     write_private(&file, page.as_bytes())

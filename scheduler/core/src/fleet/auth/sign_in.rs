@@ -22,7 +22,8 @@ impl Fleet {
     }
 
     pub fn accounts(&self) -> &Accounts {
-        static NONE: Accounts = Accounts { names: BTreeMap::new(), removed: BTreeSet::new() };
+        static NONE: Accounts =
+            Accounts { issuer: String::new(), names: BTreeMap::new(), removed: BTreeSet::new() };
         self.extension(&Record::Cell).accounts().unwrap_or(&NONE)
     }
 
@@ -30,9 +31,10 @@ impl Fleet {
         if self.sign_in() == new.as_ref() {
             return Change::Nothing;
         }
-        // A subject is unique only at its provider.
-        if self.sign_in().zip(new.as_ref()).is_some_and(|(old, new)| old.issuer != new.issuer) {
-            self.change_accounts(at, |it| it.names.clear());
+        if let Some(new) = new.as_ref().filter(|it| it.issuer != self.accounts().issuer) {
+            self.change_accounts(at, |it| {
+                (it.issuer, it.names) = (new.issuer.clone(), BTreeMap::new())
+            });
         }
         self.change_extension(at, Record::Cell, |it| match new {
             Some(new) => it.set(Setting::SignIn(new.into())),
@@ -60,7 +62,7 @@ impl Fleet {
         if known.is_none() {
             let active =
                 BTreeSet::from_iter(self.tokens().filter_map(Token::holder).map(str::to_owned));
-            self.change_accounts(at, |Accounts { names, removed }| {
+            self.change_accounts(at, |Accounts { names, removed, .. }| {
                 if names.len() >= ACCOUNTS_MAX {
                     names.retain(|_, it| active.contains(it) || removed.contains(it));
                 }

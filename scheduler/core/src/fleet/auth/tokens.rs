@@ -154,7 +154,7 @@ impl Fleet {
         }
         let by_tenant = is_scoped && at.endpoint != EndpointId::SYSTEM;
         let limit = if by_tenant { TENANT_TOKENS_MAX } else { TOKENS_MAX };
-        if in_scope().count() >= limit {
+        if in_scope().filter(|it| !(by_tenant && it.is_session())).count() >= limit {
             let owner = if endpoint == EndpointId::SYSTEM { "a cell" } else { "an endpoint" };
             let rule = format!("{owner} can have at most {limit} tokens; revoke unused tokens");
             return Err(invalid(name, rule));

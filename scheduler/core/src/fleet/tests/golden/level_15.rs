@@ -249,7 +249,11 @@ fn encodings_for_sign_in_are_stable() {
         AllowUser(text()),
         OpenSession { new: session(2), subject: CertificateSubject::of_user("c") },
     ];
-    let accounts = Accounts { names: [(text(), "b".to_owned())].into(), removed: [text()].into() };
+    let accounts = Accounts {
+        issuer: text(),
+        names: [(text(), "b".to_owned())].into(),
+        removed: [text()].into(),
+    };
     let settings = [Setting::SignIn(provider().into()), Setting::Accounts(accounts.into())];
     let problem = berth_model::self_check::SchedulerProblem::PublicCertificate(text());
     expect![""].assert_eq(&hex(&encode(&(commands, settings, problem))));
