@@ -172,11 +172,13 @@ fn log_in(cell: &Machines) {
         "berth context use default; docker context import own $COMMON/dana.tar; docker context use own",
     );
     let link = as_dana("berth get container-vms | grep -q web; berth ui --no-browser");
-    let console =
-        format!("berth get container-vms --token {}", link.rsplit('=').next().expect("a token"));
+    let console = format!(
+        "berth get container-vms --context own --token {}",
+        link.rsplit('=').next().expect("a token")
+    );
     as_dana(&console);
     cell.ok(LAPTOP, "berth ca revoke --role client --id dana");
-    refused(&cell.run(LAPTOP, &console), "revoked");
+    refused(&dana(&console.replace("own", "berth.corp.example")), "revoked");
     cell.ok(LAPTOP, "berth user delete dana");
     refused(&dana("docker -c berth.corp.example ps"), "revoked");
     refused(&dana("berth status --context berth.corp.example"), "revoked");

@@ -1,7 +1,6 @@
 //! Gives a caller the other kind of credential: a browser needs a token, and a Docker context a certificate.
 //!
-//! Guarantees: the new credential has the rights of the old one, and ends with it. It cannot be exchanged for one
-//! that lasts longer.
+//! Guarantees: the new credential has the rights of the old one, and ends with it. No further exchange extends it.
 
 use super::api::newest;
 use super::call::Call;

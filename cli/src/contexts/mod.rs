@@ -27,7 +27,7 @@ pub const SELECTION: &str = ".config/berth/context";
 /// List and switch the cells that `berth` and Docker use.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Verb {
-    /// List the contexts. A star marks the one that `berth` uses.
+    /// List the contexts. A star marks the current context.
     #[command(alias = "ls")]
     List {
         /// Output format.

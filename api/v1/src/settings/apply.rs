@@ -2,7 +2,7 @@
 
 use super::bodies::{ClusterBody, EndpointBody, Named, Owned, Settings};
 use super::export::{self, Key, Kind, Objects};
-use super::plan::{Plan, within};
+use super::plan::{Plan, owner, within};
 use super::sets::Scope;
 use super::waiting::Waiting;
 use super::{objects, sign_in};
@@ -148,7 +148,7 @@ impl Apply<'_> {
                     );
                     return Err(Problem::contradiction("name", detail));
                 }
-                sign_in::set(plan, provider).map(|()| Record::Cell)
+                sign_in::set(plan, provider.name, provider.body).map(|()| Record::Cell)
             })?;
         }
         for store in take(&mut settings.volume_stores) {
@@ -354,21 +354,6 @@ impl Apply<'_> {
             self.change(key, |plan| commands(plan, record))?;
         }
         Ok(())
-    }
-}
-
-/// Finds an endpoint by name. Ids are not accepted, so that each object has one key.
-pub fn owner(fleet: &Fleet, name: &str) -> Result<EndpointId, Problem> {
-    match fleet.endpoint_named(name) {
-        Some(endpoint) if endpoint.deleting => {
-            let detail = format!("endpoint {name} is being deleted; finish the deletion first");
-            Err(Problem::new(ProblemKind::Conflict, detail))
-        }
-        Some(endpoint) => Ok(endpoint.id),
-        None => {
-            let detail = format!("no endpoint `{name}`; check the name, or add it to the input");
-            Err(Problem::not_found(detail).at("endpoint"))
-        }
     }
 }
 

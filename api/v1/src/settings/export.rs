@@ -131,7 +131,8 @@ pub fn objects(fleet: &Fleet) -> Result<Objects, Problem> {
         all.insert(Key::named(Kind::Host, &host.facts.name), Object { record: None, settings });
     }
     if let Some(own) = fleet.sign_in() {
-        let settings = json!(super::sign_in::export(fleet, own));
+        let settings =
+            json!(Named { name: own.name.clone(), body: super::sign_in::export(fleet, own) });
         all.insert(
             Key::named(Kind::SignIn, &own.name),
             Object { record: Some(Record::Cell), settings },

@@ -113,6 +113,21 @@ fn field(rejection: &Rejection) -> Option<String> {
     matches!(rejection, Rejection::SubnetTaken { .. }).then(|| "subnet".to_owned())
 }
 
+/// Finds an endpoint by name. Ids are not accepted, so that each object has one key.
+pub fn owner(fleet: &Fleet, name: &str) -> Result<EndpointId, Problem> {
+    match fleet.endpoint_named(name) {
+        Some(endpoint) if endpoint.deleting => {
+            let detail = format!("endpoint {name} is being deleted; finish the deletion first");
+            Err(Problem::new(ProblemKind::Conflict, detail))
+        }
+        Some(endpoint) => Ok(endpoint.id),
+        None => {
+            let detail = format!("no endpoint `{name}`; check the name, or add it to the input");
+            Err(Problem::not_found(detail).at("endpoint"))
+        }
+    }
+}
+
 /// Locates a problem inside the member `path` of a request body.
 pub fn within(path: &str, problem: Problem) -> Problem {
     let inner = problem.at.as_deref();

@@ -1,10 +1,10 @@
 //! The services of an apply. They are created and updated after all other objects, by the operations
 //! that pull their images.
 
-use super::apply::{Report, owner};
+use super::apply::Report;
 use super::bodies::Owned;
 use super::export::{self, Key, Kind, Objects};
-use super::plan::{Plan, within};
+use super::plan::{Plan, owner, within};
 use super::sets::Scope;
 use crate::api::newest;
 use crate::call::Call;

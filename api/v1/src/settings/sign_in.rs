@@ -1,7 +1,6 @@
 //! The settings of the identity provider, in the form that an apply takes.
 
-use super::bodies::Named;
-use super::plan::Plan;
+use super::plan::{Plan, owner};
 use crate::errors::Problem;
 use crate::{show, sign_in};
 use berth_model::auth::credentials::CredentialCommand;
@@ -61,10 +60,10 @@ struct GroupBody {
     endpoint: Option<String>,
 }
 
-pub fn set(plan: &mut Plan, Named { name, body }: Named<SignInBody>) -> Result<(), Problem> {
+pub fn set(plan: &mut Plan, name: String, body: SignInBody) -> Result<(), Problem> {
     let grant = |(index, GroupBody { group, role, endpoint })| {
         let endpoint = match endpoint.filter(|it| it != SYSTEM_ENDPOINT) {
-            Some(name) => super::apply::owner(&plan.fleet, &name),
+            Some(name) => owner(&plan.fleet, &name),
             None => Ok(EndpointId::SYSTEM),
         };
         let endpoint = endpoint.map_err(|it| it.at(format!("groups[{index}].endpoint")))?;
@@ -89,24 +88,16 @@ pub fn command(settings: Option<SignIn>) -> CommandBody {
     CommandBody::Credential(Box::new(CredentialCommand::SetSignIn(settings)))
 }
 
-pub fn export(fleet: &Fleet, settings: &SignIn) -> Named<SignInBody> {
+pub fn export(fleet: &Fleet, settings: &SignIn) -> SignInBody {
     let group = |GroupGrant { group, role, endpoint }: &GroupGrant| {
         let endpoint =
             (*endpoint != EndpointId::SYSTEM).then(|| show::endpoint_name(fleet, *endpoint));
         GroupBody { group: group.clone(), role: *role, endpoint }
     };
     let SignIn {
-        name,
-        issuer,
-        client_id,
-        scopes,
-        user_claim,
-        groups_claim,
-        lifetime_seconds,
-        ca,
-        ..
+        issuer, client_id, scopes, user_claim, groups_claim, lifetime_seconds, ca, ..
     } = settings.clone();
-    let body = SignInBody {
+    SignInBody {
         issuer,
         client_id,
         scopes,
@@ -115,6 +106,5 @@ pub fn export(fleet: &Fleet, settings: &SignIn) -> Named<SignInBody> {
         lifetime_seconds: Some(lifetime_seconds),
         ca,
         groups: sign_in::grants(fleet, settings).map(group).collect(),
-    };
-    Named { name, body }
+    }
 }
