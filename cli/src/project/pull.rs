@@ -14,9 +14,7 @@ use berth_model::files::{
     is_within,
 };
 use hyper::Method;
-use rustix::fs::{
-    AtFlags, CWD, FileType, Mode, Timespec, Timestamps, UTIME_OMIT, mknodat, utimensat,
-};
+use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_OMIT, utimensat};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Permissions};
 use std::io::{self, Read};
@@ -259,7 +257,7 @@ impl Pull {
                 io::copy(&mut fs::File::open(first)?, &mut out)?;
             }
         } else if kind == EntryType::Fifo {
-            mknodat(CWD, &new, FileType::Fifo, Mode::RUSR, 0)?;
+            nix::unistd::mkfifo(&new, nix::sys::stat::Mode::S_IRUSR)?;
         } else {
             self.skipped.push(name);
             return Ok(());

@@ -8,18 +8,18 @@
 //! process group, so Ctrl-C reaches only that client, which can still stop its containers.
 
 use crate::project::docker::{self, Connection};
-use crate::verbs::output;
 use anyhow::{Context, Result, ensure};
 use berth_cli_base::progress;
-use rustix::process::{Signal, getppid, set_parent_process_death_signal};
+use rustix::process::getppid;
 use std::ffi::OsStr;
-use std::io::{BufRead as _, BufReader};
+use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
 
+const PARENT_CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(100);
 /// Variables that would select another endpoint or TLS, or send the endpoint's token to the pod.
 const ENDPOINT_VARIABLES: [&str; 5] = [
     "DOCKER_CONTEXT",
@@ -66,17 +66,18 @@ impl Relay {
 pub fn serve(pod: &str) -> Result<()> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         let (parent, mut terminated) = (getppid(), signal(SignalKind::terminate())?);
-        set_parent_process_death_signal(Some(Signal::TERM))?;
-        ensure!(getppid() == parent, "the parent process has exited");
+        let mut checks = tokio::time::interval(PARENT_CHECK_INTERVAL);
         let private = std::fs::Permissions::from_mode(0o700);
         let directory = tempfile::Builder::new().prefix("berth").permissions(private).tempdir()?;
         let socket = directory.path().join("socket");
         let listener = UnixListener::bind(&socket)
             .with_context(|| format!("cannot listen on {}", socket.display()))?;
-        output::line(socket.to_string_lossy().as_ref())?;
+        // Unlike `output::line`, this fails if the parent has already exited.
+        writeln!(std::io::stdout(), "{}", socket.display())?;
         loop {
             tokio::select! {
                 accepted = listener.accept() => drop(tokio::spawn(forward(accepted?.0, pod.to_owned()))),
+                _ = checks.tick() => if getppid() != parent { return Ok(()) },
                 _ = terminated.recv() => return Ok(()),
             }
         }
