@@ -96,10 +96,13 @@ fn deleting_token_ends_its_docker_streams() {
         let upgrade = [plain[0], ("connection", "Upgrade"), ("upgrade", "tcp")];
         let attach = format!("/v1.50/containers/{id}/attach?stdout=1&stream=1");
         let logs = format!("/v1.50/containers/{id}/logs?stdout=1&follow=1");
+        let [wait, stats] = ["wait", "stats"].map(|it| format!("/v1.50/containers/{id}/{it}"));
         let mut streams = Vec::new();
         for (method, path, headers) in [
             ("GET", "/v1.50/events", &plain[..]),
             ("GET", &logs, &plain),
+            ("POST", &wait, &plain),
+            ("GET", &stats, &plain),
             ("POST", &attach, &plain),
             ("POST", &attach, &upgrade),
         ] {
@@ -108,12 +111,12 @@ fn deleting_token_ends_its_docker_streams() {
             streams.push(stream);
         }
         assert_eq!(http::delete(cell.api, "/v1/tokens/hands").await.status, 204);
-        for stream in &mut streams {
+        for (position, stream) in streams.iter_mut().enumerate() {
             let ended = tokio::time::timeout(std::time::Duration::from_secs(30), stream.body());
-            // Only check that each stream ends after the token's deletion. The server aborts the
-            // log stream, to signal that the logs are incomplete, and ends the others cleanly.
-            let _ =
+            let body =
                 ended.await.unwrap_or_else(|_| panic!("the stream did not end: {}", stream.head));
+            // A clean end would look like a success. The two raw streams cannot be aborted.
+            assert!(body.is_err() || position >= 4, "{}", stream.head);
         }
     });
 }

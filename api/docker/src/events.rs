@@ -58,7 +58,7 @@ pub(super) async fn follow(call: Call) -> Result<Answer, DockerError> {
             abort_reason = query.send_events(&call, &view.fleet, &sender) => abort_reason,
             () = sender.closed() => None,
             () = call.peer.hung_up() => None,
-            () = call.credential_invalidated() => None,
+            () = call.credential_invalidated() => Some("the credential has ended"),
             () = stopped(call.operations.stop.clone()) => Some("this scheduler is shutting down"),
             () = leaderless(&call.operations.scheduler) => Some("this scheduler has lost contact with \
                  its cell"),

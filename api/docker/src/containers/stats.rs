@@ -36,7 +36,9 @@ pub async fn stats(call: Call) -> Result<Answer, DockerError> {
             tokio::select! {
                 () = stream_samples(&call, vm, &sender) => {}
                 () = call.peer.hung_up() => {}
-                () = call.credential_invalidated() => {}
+                () = call.credential_invalidated() => {
+                    let _gone = sender.send(Err(io::Error::other("the credential has ended"))).await;
+                }
                 () = sender.closed() => {}
             }
         });

@@ -4,7 +4,6 @@
 use crate::answer::{self, Answer};
 use crate::call::Call;
 use crate::error::DockerError;
-use berth_api_operations::listener::stopped;
 use berth_api_operations::outcome::{self, WaitResult};
 use berth_model::Exit;
 use berth_scheduler::Fleet;
@@ -42,17 +41,16 @@ pub async fn wait(call: Call) -> Result<Answer, DockerError> {
             }
         };
         let end = tokio::select! {
-            end = end => end,
+            end = end => end.ok(),
             () = call.peer.hung_up() => return,
             () = sender.closed() => return,
-            () = stopped(call.operations.stop.clone()) => Err(outcome::SchedulerStopping),
+            _ = call.cut_off() => None,
         };
-        let chunk = match end {
-            Ok(end) => Ok(Bytes::from(format!("{}\n", exit_body(&end)))),
-            // The scheduler is stopping. Abort the response so that the client does not read an
-            // empty body as an exit code.
-            Err(stopping) => Err(io::Error::other(stopping)),
-        };
+        // The end of a credential also closes an attached stdin, and the exit that follows is no success.
+        let is_valid = call.caller.is_still_valid(&call.operations.scheduler.watch().borrow());
+        // Abort the response so that the client does not read an empty body as an exit code.
+        let end = end.filter(|_| is_valid).ok_or_else(|| io::Error::other("the wait was cut off"));
+        let chunk = end.map(|end| Bytes::from(format!("{}\n", exit_body(&end))));
         if sender.send(chunk).await.is_err() {
             tracing::debug!(container = %id.short(), "client disconnected before it received the \
                  exit code");
