@@ -105,7 +105,7 @@ pub enum TlsError {
         source: rustls::server::VerifierBuilderError,
     },
     #[error("{path} {reason}")]
-    Public { path: PathBuf, reason: &'static str },
+    Public { path: PathBuf, reason: String },
     #[error("expected certificates in PEM")]
     NotPem,
 }

@@ -35,7 +35,12 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     if let Some(files) = &config.public_tls {
         let has_tls = listeners.0.tls || listeners.1.tls;
         anyhow::ensure!(has_tls, "public_tls has no effect without TLS; set api.tls or docker.tls");
-        public_certificate::follow(&tls, &files.certificate, &files.key);
+        public_certificate::follow(
+            &tls,
+            &files.certificate,
+            &files.key,
+            config.tls.key.with_file_name("last-public-tls.key"),
+        );
     }
 
     let mut options = options(&config, &cell)?;

@@ -1,8 +1,8 @@
 //! A certificate from another CA, such as a company's, for the APIs.
 //!
 //! Guarantees: it is presented only to a client that asks for one of its DNS names, and never to a client that
-//! names the cell's CA. A wildcard takes no name from the process's own certificate. Files that cannot be used,
-//! as in the middle of a renewal, leave the previous certificate in place.
+//! names the cell's CA. A wildcard takes no name from the process's own certificate. A certificate that works is not
+//! replaced by files that are unreadable, are not valid now, or lack one of its names.
 
 use super::own_certificate::OwnCertificate;
 use super::{Tls, TlsError, read_certificates};
@@ -10,8 +10,8 @@ use crate::pki::names_in;
 use rustls::DistinguishedName;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-use rustls_pki_types::PrivateKeyDer;
 use rustls_pki_types::pem::PemObject as _;
+use rustls_pki_types::{PrivateKeyDer, UnixTime};
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -42,6 +42,21 @@ struct PublicCertificate {
     validity: [i64; 2],
 }
 
+impl PublicCertificate {
+    fn is_valid_at(&self, seconds: i64) -> bool {
+        (self.validity[0]..=self.validity[1]).contains(&seconds)
+    }
+
+    fn covers(&self, name: &str) -> bool {
+        has(&self.names, name)
+            || name.split_once('.').is_some_and(|(_, rest)| has(&self.names, &format!("*.{rest}")))
+    }
+}
+
+fn has(names: &[String], name: &str) -> bool {
+    names.iter().any(|it| it.eq_ignore_ascii_case(name))
+}
+
 impl ApiCertificates {
     pub fn new(own: Arc<OwnCertificate>, authorities: &[DistinguishedName]) -> Self {
         Self { own, authorities: authorities.to_vec(), public: RwLock::default() }
@@ -50,12 +65,8 @@ impl ApiCertificates {
     fn public_for(&self, name: &str) -> Option<Arc<CertifiedKey>> {
         let state = self.public.read().unwrap_or_else(PoisonError::into_inner);
         let public = state.current.as_ref()?;
-        let has =
-            |names: &[String], name: &str| names.iter().any(|it| it.eq_ignore_ascii_case(name));
-        let has_wildcard =
-            name.split_once('.').is_some_and(|(_, rest)| has(&public.names, &format!("*.{rest}")));
         let is_own = || has(&names_in(&self.own.get().0.cert[0]), name);
-        (has(&public.names, name) || has_wildcard && !is_own()).then(|| public.key.clone())
+        (has(&public.names, name) || public.covers(name) && !is_own()).then(|| public.key.clone())
     }
 }
 
@@ -85,6 +96,19 @@ impl Tls {
             .public
             .write()
             .unwrap_or_else(PoisonError::into_inner);
+        let now = i64::try_from(UnixTime::now().as_secs()).unwrap_or(i64::MAX);
+        let loaded = loaded.and_then(|new| {
+            let old = state.current.as_ref().filter(|it| it.is_valid_at(now));
+            let reason = old.and_then(|old| match old.names.iter().find(|it| !new.covers(it)) {
+                _ if !new.is_valid_at(now) => Some("is not valid now".to_owned()),
+                name => {
+                    Some(format!("lacks the name {} (a restart of the scheduler drops it)", name?))
+                }
+            });
+            reason.map_or(Ok(new), |reason| {
+                Err(TlsError::Public { path: certificate.to_owned(), reason })
+            })
+        });
         state.error = loaded.as_ref().err().map(ToString::to_string);
         let new = loaded?;
         let is_changed = state.current.as_ref().is_none_or(|old| old.key.cert != new.key.cert);
@@ -122,7 +146,10 @@ impl Tls {
     }
 
     fn read_public(&self, path: &Path, key: &Path) -> Result<PublicCertificate, TlsError> {
-        let invalid = |path: &Path, reason| TlsError::Public { path: path.to_owned(), reason };
+        let invalid = |path: &Path, reason: &str| TlsError::Public {
+            path: path.to_owned(),
+            reason: reason.to_owned(),
+        };
         let unreadable = |path| invalid(path, "is missing, or is not in PEM");
         let chain = read_certificates(path).map_err(|_| unreadable(path))?;
         let key = PrivateKeyDer::from_pem_file(key).map_err(|_| unreadable(key))?;

@@ -341,13 +341,13 @@ async fn revocation_closes_open_links_and_rejects_new_handshakes() {
     assert!(client_result.is_ok() && server_result.is_ok());
 }
 
-/// Writes a self-signed certificate that is valid in the 2020s to 2090s, and returns it.
-fn public_files(pki: &Pki, names: &[&str]) -> (PathBuf, PathBuf, String) {
+/// Writes a self-signed certificate that is valid from the year `start` until 2100, and returns it.
+fn public_files(pki: &Pki, start: i32, names: &[&str]) -> (PathBuf, PathBuf, String) {
     let mut parameters =
         rcgen::CertificateParams::new(Vec::from_iter(names.iter().map(|it| it.to_string())))
             .unwrap();
     (parameters.not_before, parameters.not_after) =
-        (rcgen::date_time_ymd(2020, 1, 1), rcgen::date_time_ymd(2100, 1, 1));
+        (rcgen::date_time_ymd(start, 1, 1), rcgen::date_time_ymd(2100, 1, 1));
     let key = rcgen::KeyPair::generate().unwrap();
     let pem = parameters.self_signed(&key).unwrap().pem();
     let files = ["public.pem", "public.key"].map(|it| pki.dir.path().join(it));
@@ -373,7 +373,7 @@ async fn public_certificate_serves_its_names_but_not_the_clients_of_the_cells_ca
     let files =
         pki.authority.issue_files(&identity, &["s1.a.example"], pki.dir.path(), "own").unwrap();
     let (server, (certificate, key, pem)) =
-        (Tls::load(&files).unwrap(), public_files(&pki, &["*.a.example", "b.example"]));
+        (Tls::load(&files).unwrap(), public_files(&pki, 2020, &["*.a.example", "b.example"]));
     assert!(server.load_public_certificate(&certificate, &key).unwrap());
     let ca = server.authorities_pem();
     let [public, docker] = [&pem[..], ca].map(|it| Trust::by_name(&[Some(it)], None).unwrap());
@@ -397,4 +397,20 @@ async fn public_certificate_serves_its_names_but_not_the_clients_of_the_cells_ca
     assert!(
         server.public_certificate_problem(end_ms / 2).unwrap().contains("does not match its key")
     );
+    for (start, name, reason) in
+        [(2099, "*.example", "not valid now"), (2020, "c.example", "lacks the name b.example")]
+    {
+        public_files(&pki, start, &["*.a.example", name]);
+        assert!(
+            server
+                .load_public_certificate(&certificate, &key)
+                .unwrap_err()
+                .to_string()
+                .contains(reason)
+        );
+        assert!(accepts(&public, "b.example", &server).await);
+    }
+    public_files(&pki, 2020, &["*.a.example", "*.example"]);
+    assert!(server.load_public_certificate(&certificate, &key).unwrap());
+    assert_eq!(server.public_certificate_problem(end_ms / 2), None);
 }
