@@ -189,7 +189,7 @@ fn main() -> ExitCode {
         .unwrap_or_else(|error| {
             if !cfg!(server) && error.kind() == clap::error::ErrorKind::InvalidSubcommand {
                 berth_cli_base::progress::line(
-                    "berth: this client-only build lacks the commands for a cell's machines",
+                    "note: a client-only build lacks the commands for a cell's machines",
                 );
             }
             error.exit()

@@ -126,6 +126,7 @@ test("berth login outlasts the provider, and ends with the user's removal", asyn
   expect(await berth("get", "container-vms")).toContain("revoked");
   await expect(page.getByRole("alert")).toContainText("revoked");
   expect((await login(page, cell, "erin")).outcome).toContain("erin was removed");
+  expect(await cell.berth("user", "list")).toMatch(/erin +removed/);
   await cell.berth("user", "allow", "erin");
   expect((await login(page, cell, "erin")).outcome).toContain("You are operator");
 });

@@ -109,8 +109,8 @@ impl FeatureLevel {
     /// From this level, replaced disks are kept, a restored cell scans its datastores and puts
     /// [holds](crate::recovery::Hold) on what changed after the backup, and a volume remembers its create request.
     pub const SAFEGUARDS: FeatureLevel = FeatureLevel(15);
-    /// The highest level that this build supports. It rises with each change that adds or alters a
-    /// command, so a release may raise it by more than one.
+    /// The highest level that this build supports. It rises with the first change after a release that adds or alters a
+    /// command.
     pub const NEWEST: FeatureLevel = FeatureLevel(15);
 }
 

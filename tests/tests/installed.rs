@@ -140,6 +140,8 @@ fn log_in(cell: &Machines) {
     cell.ok(1, "cp $COMMON/corp.key /etc/berth/public.key");
     cell.until(LAPTOP, "berth status --api https://berth.corp.example:7101 | grep 'public certificate.*does not match'");
     serves(1);
+    cell.ok(1, "systemctl restart berth-scheduler.service");
+    serves(1);
     cell.ok(1, &format!("{SIGN}; sign 2"));
     serves(2);
 
@@ -151,6 +153,11 @@ fn log_in(cell: &Machines) {
     );
     refused(&dana("berth get hosts"), "your own endpoint");
     as_dana("berth get container-vms --api https://10.84.61.3:7101");
+    let without_company_ca =
+        "unset SSL_CERT_FILE; berth login berth.corp.example --ca $COMMON/ca.pem";
+    as_dana(&format!(
+        "{without_company_ca} --token-file $COMMON/viewer --name third; docker ps; berth context delete third"
+    ));
     let by_address = "berth login 10.84.61.2 --name second --token-file $COMMON/viewer";
     refused(&dana(&format!("{by_address} < /dev/null")), "--fingerprint");
     refused(

@@ -27,7 +27,6 @@ fn clippy(workspace: &Workspace) -> Result<()> {
     let runs = [
         (Profile::Dev, &["--workspace", "--all-targets"][..]),
         (Profile::Minimal, &["--package=berth"]),
-        (Profile::Dev, &["--package=berth-cli"]),
     ];
     runs.into_iter().try_for_each(|(profile, selection)| {
         let mut cargo = workspace.cargo(["clippy", "--quiet", "--keep-going"]);
@@ -37,7 +36,11 @@ fn clippy(workspace: &Workspace) -> Result<()> {
                 .args(selection)
                 .args(["--", "-D", "warnings"]),
         )
-    })
+    })?;
+    // The features of those runs would add the scheduler and the node to the client.
+    let mut client =
+        workspace.cargo(["clippy", "--quiet", "--package=berth-cli", "--", "-D", "warnings"]);
+    succeed(client.env("CARGO_INCREMENTAL", "0"))
 }
 
 fn other_checks(steps: &mut Steps, workspace: &Workspace, cache: &Cache) -> Result<()> {

@@ -149,8 +149,9 @@ async fn finish(call: Call) -> Result<HttpResponse, Problem> {
     let scope = scope.ok_or_else(|| no_access(&name, &person, settings, &view.endpoints))?;
     write.principal = Principal::Scheduler(call.api.scheduler.replica().id);
     let lifetime_ms = u64::from(settings.lifetime_seconds) * 1000;
+    let prefix = name.replace('@', "_");
     let command = |new| CredentialCommand::SignIn { new, subject: person.subject, name };
-    let token = sessions::open(&call, &write, ("sign-in", lifetime_ms), scope, command).await?;
+    let token = sessions::open(&call, &write, (&prefix, lifetime_ms), scope, command).await?;
     if let Ok(id) = token.token.id.parse::<TokenId>() {
         call.request
             .extensions_mut()

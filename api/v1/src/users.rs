@@ -99,6 +99,11 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
     let fleet = reading(&call).await?.fleet;
     fleet.check_level(berth_model::FeatureLevel::SAFEGUARDS)?;
     view.items = credentials(&fleet, call.caller.endpoint);
+    for name in fleet.accounts().removed.iter().filter(|_| call.caller.endpoint.is_none()) {
+        let mut removed = CredentialView::default();
+        (removed.kind, removed.holder) = ("removed".to_owned(), Some(name.clone()));
+        view.items.push(removed);
+    }
     Ok(HttpResponse::Ok().json(view))
 }
 
@@ -124,8 +129,12 @@ async fn remove(call: Call) -> Result<HttpResponse, Problem> {
     let has_signed_in = fleet.accounts().names.values().any(|it| it == name);
     view.refuses_sign_in = fleet.sign_in().map(|_| has_signed_in);
     if view.revoked.is_empty() && !has_signed_in && !write.has_done(&fleet, STEP) {
+        let at_provider = fleet
+            .sign_in()
+            .map(|_| " A person who has never signed in is removed at the identity provider.");
+        let at_provider = at_provider.unwrap_or_default();
         return Err(Problem::not_found(format!(
-            "`{name}` holds no valid credential that the cell knows; see `berth user list`. For a certificate that \
+            "`{name}` holds no valid credential that the cell knows; see `berth user list`.{at_provider} For a certificate that \
              was never used, run `berth ca revoke --role client --id {name}`. {SHARED_ADVICE}"
         )));
     }

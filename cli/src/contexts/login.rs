@@ -104,6 +104,8 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         .as_ref()
         .map_or(Ok(server.client.clone()), |it| server.client.clone().with_token(it))?;
     let caller = client.caller().await.context("cannot sign in")?;
+    let scope = caller.endpoint.map_or("the whole cell".to_owned(), |it| format!("endpoint {it}"));
+    let access = format!("{} of {scope}", caller.role.name());
     let cell_ca = client.authority().await?;
     let is_public = server.ca.as_deref().is_none_or(|it| Trust::of_cell(it).is_err());
     let context = server.docker_context(&client, &name, &cell_ca, docker_host.as_deref()).await;
@@ -120,6 +122,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         cell_ca: is_public.then(|| store("cell-ca.pem", &cell_ca)).transpose()?,
         token_file: token.map(|it| store("token", &it.reveal())).transpose()?,
         cell: Some(server.facts.cell),
+        access: Some(access.clone()),
         expires_at_ms,
         endpoint,
         docker_host,
@@ -128,9 +131,8 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     store("client.toml", &toml::to_string(&profile)?)?;
     let stored = context.and_then(|it| it.store_in(&docker::config_directory()?));
     super::select(&name)?;
-    let scope = caller.endpoint.map_or("the whole cell".to_owned(), |it| format!("endpoint {it}"));
     let until = expires_at_ms.map(|it| format!(", until {}", units::time(it))).unwrap_or_default();
-    output::line(&format!("You are {} of {scope}{until}.", caller.role.name()))?;
+    output::line(&format!("You are {access}{until}."))?;
     stored.with_context(|| format!("`berth` uses the context {name}, but Docker is not set up"))?;
     output::line(&format!(
         "`berth` and `docker` use the context {name}. `berth ui` opens the console."
@@ -208,8 +210,11 @@ impl Server {
         let provider = self.facts.provider.as_ref();
         let provider = provider
             .context("this cell has no identity provider; pass a token with --token-file")?;
-        let started =
-            self.client.start_sign_in(&Default::default()).await.context("cannot sign in")?;
+        let started = self
+            .client
+            .start_sign_in(&Default::default())
+            .await
+            .context("cannot sign in now, except with --token-file")?;
         progress::line(&format!(
             "To sign in with {provider}, open this link, and confirm the code {}:",
             started.check
@@ -234,7 +239,7 @@ impl Server {
                 view => view.context("cannot sign in")?,
             };
             if let Some(token) = view.token {
-                if view.endpoints.len() > 1 {
+                if view.endpoints.len() > 1 && request.endpoint.is_none() {
                     progress::line(&format!(
                         "--endpoint selects one of: {}",
                         view.endpoints.join(", ")
@@ -261,8 +266,8 @@ impl Server {
             .zip(self.facts.docker_port)
             .map(|(host, port)| format!("{host}:{port}"));
         let host = host.map(str::to_owned).or(own).context("the scheduler has no Docker API")?;
-        let context = |tls| {
-            DockerContext::new(name.to_owned(), &self.facts.cell, &host, tls)
+        let context = |host: &str, tls| {
+            DockerContext::new(name.to_owned(), &self.facts.cell, host, tls)
                 .with_api(&[text_of(&self.url)])
         };
         if !self.facts.docker_tls {
@@ -270,12 +275,18 @@ impl Server {
             progress::line(
                 "warning: the Docker API has no TLS, so Docker acts as a local admin on its default endpoint",
             );
-            return Ok(context(Vec::new()));
+            return Ok(context(&host, Vec::new()));
         }
         let (request, key) = pki::request()?;
         let certificate = client.caller_certificate(request).await?.certificate;
         let mut failure = None;
-        for ca in [self.ca.clone(), Some(cell_ca.to_owned()), None] {
+        let by_name =
+            [self.ca.clone(), Some(cell_ca.to_owned()), None].map(|ca| (host.clone(), ca));
+        // The name may have a public certificate that this machine does not trust.
+        let address = berth_cli_base::names::address(&host).ok();
+        for (host, ca) in
+            by_name.into_iter().chain(address.map(|it| (it.to_string(), Some(cell_ca.to_owned()))))
+        {
             match ping(
                 &format!("https://{host}"),
                 &Trust::by_name(&[ca.as_deref()], Some((&certificate, &key)))?,
@@ -286,6 +297,7 @@ impl Server {
                     let files =
                         [("ca.pem", ca), ("cert.pem", Some(certificate)), ("key.pem", Some(key))];
                     return Ok(context(
+                        &host,
                         files.into_iter().filter_map(|(name, text)| Some((name, text?))).collect(),
                     ));
                 }
@@ -313,7 +325,7 @@ async fn confirm_ca(url: &Url, error: anyhow::Error) -> Result<String> {
     );
     if !std::io::stdin().is_terminal() {
         return Err(error.context(format!(
-            "{text}; if that is right, pass it with --fingerprint, or pass --ca"
+            "{text}; if that is right, pass it with --fingerprint, or pass your company's CA as --ca"
         )));
     }
     progress::line(&format!(

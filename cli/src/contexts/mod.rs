@@ -15,7 +15,7 @@ pub mod profile;
 use crate::verbs::output::{self, Format};
 use anyhow::{Context, Result, ensure};
 use berth_cli_base::files::write_private;
-use berth_cli_base::{progress, units};
+use berth_cli_base::{clock, progress, units};
 use profile::Profile;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -66,6 +66,7 @@ struct Listed {
     current: bool,
     cell: Option<String>,
     api: Vec<String>,
+    access: Option<String>,
     expires_at_ms: Option<u64>,
     error: Option<String>,
 }
@@ -192,18 +193,36 @@ fn list(format: Format) -> Result<()> {
             Ok(profile) => (profile.unwrap_or_default(), None),
             Err(error) => (Profile::default(), Some(format!("{error:#}"))),
         };
-        let Profile { cell, api, expires_at_ms, .. } = profile;
-        items.push(Listed { current: name == current, name, cell, api, expires_at_ms, error });
+        let Profile { cell, api, access, expires_at_ms, .. } = profile;
+        items.push(Listed {
+            current: name == current,
+            name,
+            cell,
+            api,
+            access,
+            expires_at_ms,
+            error,
+        });
     }
     if format != Format::Table {
         return output::structured(format, &items);
     }
-    let row = |Listed { name, current, cell, api, expires_at_ms, error }| {
+    let row = |Listed { name, current, cell, api, access, expires_at_ms, error }| {
         let name = if current { format!("{name} *") } else { name };
-        let expires = expires_at_ms.map(units::time).unwrap_or_default();
-        vec![name, cell.unwrap_or_default(), error.unwrap_or_else(|| api.join(",")), expires]
+        let expires = expires_at_ms
+            .map(|it| if it <= clock::wall().0 { "expired".to_owned() } else { units::time(it) });
+        vec![
+            name,
+            cell.unwrap_or_default(),
+            error.unwrap_or_else(|| api.join(",")),
+            access.unwrap_or_default(),
+            expires.unwrap_or_default(),
+        ]
     };
-    output::table(&["name", "cell", "api", "expires"], items.into_iter().map(row).collect())
+    output::table(
+        &["name", "cell", "api", "access", "expires"],
+        items.into_iter().map(row).collect(),
+    )
 }
 
 fn all() -> BTreeSet<String> {

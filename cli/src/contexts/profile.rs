@@ -20,6 +20,7 @@ pub struct Profile {
     pub cell_ca: Option<PathBuf>,
     pub token_file: Option<PathBuf>,
     pub cell: Option<String>,
+    pub access: Option<String>,
     pub expires_at_ms: Option<u64>,
     /// The flags that the next `berth login` repeats.
     pub endpoint: Option<String>,

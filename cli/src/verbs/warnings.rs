@@ -50,6 +50,19 @@ pub async fn of_settings(client: &Client, settings: &serde_json::Value) {
     }
 }
 
+/// Unlike `berth endpoint create`, an apply creates no volume store by itself.
+pub fn of_new_endpoints(view: &berth_client::view::ApplyView, settings: &serde_json::Value) {
+    let stores = settings["volume_stores"].as_array().map_or(&[][..], Vec::as_slice);
+    let created = view.changes.iter().filter(|it| it.kind == "endpoint" && it.action == "create");
+    let lacking = created.filter(|it| stores.iter().all(|store| store["endpoint"] != *it.name));
+    print(lacking.map(|it| {
+        format!(
+            "endpoint {} can create no volumes until it has a `volume-store` named default",
+            it.name
+        )
+    }));
+}
+
 /// Checks that a scheduler can use the identity provider.
 pub async fn of_provider(client: &Client) {
     let started = client.start_sign_in(&Default::default()).await;

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[non_exhaustive]
 pub struct CredentialView {
-    /// `certificate`, `token` or `join-token`.
+    /// `certificate`, `token` or `join-token`. A user whose sign-ins are refused has the entry `removed`.
     pub kind: String,
     /// The name of a token, or the subject of a certificate.
     pub name: String,

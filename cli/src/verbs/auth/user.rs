@@ -43,7 +43,7 @@ pub const CREDENTIALS: Columns<CredentialView> = Columns {
             it.role.map(|it| it.name().to_owned()).unwrap_or_default(),
             it.endpoint.clone(),
             it.creator.clone().unwrap_or_default(),
-            units::time(it.created_at_ms),
+            if it.kind == "removed" { String::new() } else { units::time(it.created_at_ms) },
             it.expires_at_ms.map_or("never".to_owned(), units::time),
         ]
     },
@@ -72,8 +72,12 @@ async fn remove(names: &[String], connection: &Connection) -> Result<()> {
         if connection.output != Format::Table {
             return output::structured(connection.output, &removed);
         }
-        output::line("Revoked:")?;
-        get::print_all(&CREDENTIALS, removed.revoked, Format::Table)?;
+        if removed.revoked.is_empty() {
+            output::line(&format!("{name} had no valid credential."))?;
+        } else {
+            output::line("Revoked:")?;
+            get::print_all(&CREDENTIALS, removed.revoked, Format::Table)?;
+        }
         if !removed.to_review.is_empty() {
             output::line(&format!(
                 "\nStill valid. If {name} has a copy, use `berth token revoke` or `berth ca revoke`:"

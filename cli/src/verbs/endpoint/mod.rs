@@ -42,10 +42,11 @@ pub enum Verb {
         berth endpoint set team --default-memory 1g --max-containers 100\n  \
         berth endpoint set team --cluster east,west --unset default-cluster")]
     Set(Box<Set>),
-    /// Show an endpoint's settings and usage.
+    /// Show the settings and usage of endpoints.
     Show {
-        /// Name or ID of the endpoint [default: the endpoint of the credential].
-        endpoint: Option<String>,
+        /// Names or IDs of the endpoints [default: the endpoint of the credential].
+        #[arg(value_name = "ENDPOINT")]
+        endpoints: Vec<String>,
         #[command(flatten)]
         connection: Connection,
     },
@@ -114,7 +115,7 @@ pub struct Delete {
     /// Names or IDs of the endpoints.
     #[arg(required = true)]
     endpoints: Vec<String>,
-    /// Revoke the endpoint's credentials, and remove its containers, images, networks, rules and
+    /// Revoke the endpoint's credentials, and remove its containers, services, secrets, configs, images, networks, rules and
     /// reservations. The disks of its volumes are kept for `berth volume adopt`.
     #[arg(long)]
     force: bool,
@@ -132,7 +133,15 @@ pub async fn run(verb: Verb) -> Result<()> {
     match verb {
         Verb::Create(arguments) => create(*arguments).await,
         Verb::Set(arguments) => set(*arguments).await,
-        Verb::Show { endpoint, connection } => show::run(endpoint, &connection).await,
+        Verb::Show { endpoints, connection } if endpoints.is_empty() => {
+            show::run(None, &connection).await
+        }
+        Verb::Show { endpoints, connection } => {
+            super::several::each(&endpoints, async |name| {
+                show::run(Some(name.to_owned()), &connection).await
+            })
+            .await
+        }
         Verb::Context { endpoint, handover, connection } => {
             let client = connection.client()?;
             let view = client.endpoint(&endpoint).await?;

@@ -34,7 +34,7 @@ const KINDS: [(&str, &str); 9] = [
 /// Create or replace settings from YAML or JSON files.
 ///
 /// The files describe clusters with their policies, endpoints, volume stores, volume schedules,
-/// container networks, rules and services. The whole input is checked before anything changes.
+/// container networks, rules, services, the labels of hosts, and sign-in. The whole input is checked before anything changes.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
     berth apply -f cell.yaml --dry-run\n  \
@@ -61,7 +61,7 @@ pub struct ApplyArguments {
 
 /// Print the cell's settings as input for `berth apply`.
 ///
-/// The output has no secrets. It is YAML unless `--output json` is given.
+/// The output has no credentials and no secrets, but includes the environment of services. It is YAML unless `--output json` is given.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
     berth export\n  \
@@ -84,6 +84,7 @@ pub async fn apply(arguments: ApplyArguments) -> Result<()> {
         }
     };
     super::warnings::of_settings(&client, &body).await;
+    super::warnings::of_new_endpoints(&view, &body);
     if !options.dry_run && body.get("sign_ins").is_some() {
         super::warnings::of_provider(&client).await;
     }
