@@ -172,16 +172,26 @@ impl BackupStore {
         chunks
     }
 
-    /// Keeps a host without the key from adding readable backups to an encrypted store.
+    /// Keeps a host from adding readable backups to an encrypted store, or backups with a key that nobody has saved.
+    /// The marker lists the fingerprints of the store's keys, and only a host with one of those may add another.
     async fn check_encryption(&self) -> Result<(), String> {
         let marker = self.root.clone().join(ENCRYPTED);
         let found = self.get(&marker).await.map_err(|error| self.describe_error(&error))?;
-        match (self.cipher.current(), found) {
-            (Some(_), None) => self.put(&marker, Vec::new()).await,
-            (None, Some(_)) => {
-                Err(self.describe_error(&"it is encrypted; set its key_file on every host"))
-            }
-            (Some(_), Some(_)) | (None, None) => Ok(()),
+        let own = Vec::from_iter(self.cipher.0.iter().map(|key| hex::encode(key.fingerprint())));
+        let Some(current) = own.first() else {
+            let text = "it is encrypted; set its key_file on every host";
+            return found.map_or(Ok(()), |_| Err(self.describe_error(&text)));
+        };
+        let listed = String::from_utf8_lossy(&found.unwrap_or_default()).into_owned();
+        if listed.contains(current) {
+            Ok(())
+        } else if listed.is_empty() || own.iter().any(|it| listed.contains(it)) {
+            self.put(&marker, format!("{listed}{current}\n").into_bytes()).await
+        } else {
+            Err(self.describe_error(&format!(
+                "this host's key_file has none of the store's keys; copy the right file to the host, or delete the \
+                 store's file `{ENCRYPTED}` to continue with other keys"
+            )))
         }
     }
 

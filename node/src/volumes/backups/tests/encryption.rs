@@ -45,13 +45,10 @@ async fn host_without_the_key_neither_reads_nor_adds_nor_deletes_backups() {
                 .await
                 .is_err()
         );
+        assert!(
+            save(&store, &night(2), None, &mut disk, 1).await.unwrap_err().contains("key_file")
+        );
     }
-    assert!(
-        save(&in_bucket(&server), &night(2), None, &mut disk, 1)
-            .await
-            .unwrap_err()
-            .contains("key_file")
-    );
     assert!(with_keys(&server, &[]).is_err() && with_keys(&server, &["zz"]).is_err());
     assert_eq!(server.bucket().objects.len(), count);
 }
