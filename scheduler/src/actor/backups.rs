@@ -77,9 +77,9 @@ pub(super) async fn run(
     }
 }
 
-/// Creates the backup directory, unless its file system is no longer mounted.
+/// Creates the backup directory, unless its file system is not mounted.
 fn prepare_directory(directory: &Path, mount: &MountRecord) -> io::Result<()> {
-    mount.check(directory)?;
+    mount.check_with_fstab(directory)?;
     fs::create_dir_all(directory)?;
     if let Err(error) = mount.update(directory) {
         tracing::warn!(%error, "cannot record the backup directory's mount point");

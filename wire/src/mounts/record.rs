@@ -24,6 +24,13 @@ impl MountRecord {
         self.check_in(&here()?, &directory)
     }
 
+    /// Like [`Self::check`], and also fails if /etc/fstab names a mount for `directory` that is missing.
+    pub fn check_with_fstab(&self, directory: &Path) -> io::Result<()> {
+        self.check(directory)?;
+        let (mounts, directory) = (here()?, resolved(directory));
+        check_listed(&fs::read_to_string("/etc/fstab").unwrap_or_default(), &mounts, &directory)
+    }
+
     /// Records the mount that holds `directory` now. A directory that has fallen back to an outer
     /// mount keeps its record.
     pub fn update(&self, directory: &Path) -> io::Result<()> {
@@ -76,6 +83,17 @@ impl MountRecord {
     }
 }
 
+fn check_listed(fstab: &str, mounts: &[Mount], directory: &Path) -> io::Result<()> {
+    let missing =
+        holding(mounts, directory).and_then(|it| super::missing_in(fstab, directory, &it.point));
+    missing.map_or(Ok(()), |point| {
+        Err(io::Error::other(format!(
+            "{} is not mounted; mount it, or remove it from /etc/fstab",
+            point.display()
+        )))
+    })
+}
+
 /// Makes the existing part of a path canonical. The access triggers an automount.
 fn resolved(directory: &Path) -> PathBuf {
     let directory = std::path::absolute(directory).unwrap_or_else(|_| directory.to_owned());
@@ -119,5 +137,24 @@ mod tests {
             fs::write(&record.0, content).unwrap();
             assert!(record.check(&nas.join("backups")).unwrap_err().to_string().contains(error));
         }
+    }
+
+    #[test]
+    fn directory_below_a_listed_mount_point_is_refused_until_that_is_mounted() {
+        let mount = |point: &str| Mount {
+            point: point.into(),
+            kind: String::new(),
+            options: Default::default(),
+        };
+        let check = |points: &[&str], directory: &str| {
+            let mounts = Vec::from_iter(points.iter().copied().map(mount));
+            check_listed("/dev/a / ext4\nnas:/b /mnt/b nfs\n", &mounts, Path::new(directory))
+                .is_ok()
+        };
+        assert!(
+            !check(&["/"], "/mnt/b/new")
+                && check(&["/", "/mnt/b"], "/mnt/b/new")
+                && check(&["/"], "/mnt/c")
+        );
     }
 }

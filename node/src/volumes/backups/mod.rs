@@ -68,7 +68,7 @@ impl BackupStores {
         if let (Some(directory), Some(records)) = (store.directory.clone(), &self.mount_records) {
             let record = MountRecord(records.join(name));
             let check = tokio::task::spawn_blocking(move || {
-                record.check(&directory)?;
+                record.check_with_fstab(&directory)?;
                 if let Err(error) = record.update(&directory) {
                     tracing::warn!(%error, "cannot record a backup store's mount point");
                 }
