@@ -27,6 +27,7 @@ use berth_model::{
     HostFacts, HostState, MilliCpus, PlacementSpec, RequestId, ReservationId,
 };
 use berth_scheduler::{PlaceItemRequest, PlaceMode, PlaceRequest, Request};
+use berth_wire::tls::Role;
 use cell::{Cell, Size, http, node};
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -111,6 +112,8 @@ async fn create_example_objects(cell: &Cell, size: Size) {
     set_up_migrations(cell, size).await;
     lose_hosts(cell, size).await;
     start_rolling_maintenance(cell, size).await;
+    // The main listener has no TLS, so no other request can reach this operation with a certificate.
+    cell.certified_client(Role::Endpoint, "default").await.caller_token().await.unwrap();
 }
 
 /// The maintenance of the cluster `rolling` has drained its only host. That of `rolled` has ended.

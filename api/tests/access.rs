@@ -455,3 +455,28 @@ fn node_certificate_grants_access_only_to_own_host_until_revoked() {
         serving.shutdown().await;
     });
 }
+
+#[test]
+fn certificate_yields_a_token_with_its_rights_that_cannot_be_extended() {
+    with_cell(0, |cell| async move {
+        let tenant = cell.certified_client(berth_wire::tls::Role::Endpoint, "default").await;
+        let new = tenant.caller_token().await.unwrap();
+        assert_eq!(new.token.expires_at_ms, Some(new.token.meta.created_at_ms + 12 * 3_600_000));
+        let caller = request_with_token(&cell, &new.secret, "GET", "/v1/caller", "").await.json();
+        assert_eq!([&caller["role"], &caller["endpoint"]], ["operator", "default"]);
+        assert_eq!(
+            request_with_token(&cell, &new.secret, "POST", "/v1/caller/token", "").await.status,
+            409
+        );
+
+        let admin = cell.certified_client(berth_wire::tls::Role::Client, "alice").await;
+        let session = admin.caller_token().await.unwrap().secret;
+        let lasting = r#"{"name": "lasting", "grant": {"kind": "api", "role": "admin"}}"#;
+        for (path, status) in [("/v1/tokens", 403), ("/v1/tokens?holder=ci", 201)] {
+            assert_eq!(
+                request_with_token(&cell, &session, "POST", path, lasting).await.status,
+                status
+            );
+        }
+    });
+}

@@ -28,6 +28,7 @@ fn responses_match_openapi_document_and_every_operation_can_succeed() {
     assert!(operations.len() > 40, "only {} operations: {operations:?}", operations.len());
 
     server.send_other_requests();
+    server.use_credentials();
     server.check("examples,fuzzing,stateful");
     let reached = successes(&server.get("metrics"));
     let missed: Vec<_> = operations.difference(&reached).collect();
@@ -38,6 +39,38 @@ fn responses_match_openapi_document_and_every_operation_can_succeed() {
 #[test]
 fn field_boundary_values_are_handled_as_documented() {
     Server::start("127.0.0.1:18102").check("examples,coverage");
+}
+
+/// Serves an identity provider whose user never approves, and returns its URL.
+fn idle_provider() -> String {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    let url = format!("http://{}", listener.local_addr().expect("an address"));
+    // One document serves as the metadata, the keys and the response of the device flow.
+    let document = json!({
+        "issuer": url, "authorization_endpoint": url, "jwks_uri": url, "device_authorization_endpoint": url,
+        "token_endpoint": format!("{url}/token"), "response_types_supported": ["code"],
+        "subject_types_supported": ["public"], "id_token_signing_alg_values_supported": ["RS256"], "keys": [],
+        "device_code": "a", "user_code": "b", "verification_uri": url, "expires_in": 60,
+    });
+    let respond = move |mut stream: TcpStream| {
+        let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+        let head = Vec::from_iter(lines.take_while(|line| !line.is_empty()));
+        let (status, body) = match head.first().is_some_and(|line| line.contains("/token")) {
+            true => (400, json!({"error": "authorization_pending"}).to_string()),
+            false => (200, document.to_string()),
+        };
+        let head = format!(
+            "content-type: application/json\r\nconnection: close\r\ncontent-length: {}",
+            body.len()
+        );
+        write!(stream, "HTTP/1.1 {status} -\r\n{head}\r\n\r\n{body}")?;
+        // Closing the connection with an unread body would reset it.
+        std::io::copy(&mut stream, &mut std::io::sink())
+    };
+    std::thread::spawn(move || {
+        listener.incoming().flatten().for_each(|stream| drop(respond(stream)))
+    });
+    url
 }
 
 /// The `serve` example, which is built with the tests next to the `berth` binary.
@@ -105,6 +138,36 @@ impl Server {
             );
             assert!(status.contains(" 200 "), "{status}");
         }
+    }
+
+    /// Connects an identity provider, and sends the requests that need a token or a removed user.
+    fn use_credentials(&self) {
+        let send = |line: &str, header: &str, body: Value| -> Value {
+            let body = if body.is_null() { String::new() } else { body.to_string() };
+            let mut stream = TcpStream::connect(self.address).expect("a connection");
+            let head = format!(
+                "host: {}\r\nconnection: close\r\ncontent-type: application/json\r\n{header}",
+                self.address
+            );
+            write!(stream, "{line} HTTP/1.1\r\n{head}content-length: {}\r\n\r\n{body}", body.len())
+                .expect(line);
+            let response = std::io::read_to_string(stream).expect("a response");
+            assert!(response.starts_with("HTTP/1.1 2"), "{line}: {response}");
+            serde_json::from_str(response.rsplit("\r\n").next().unwrap_or_default())
+                .unwrap_or_default()
+        };
+        let provider =
+            json!({"name": "idle", "issuer": idle_provider(), "client_id": "berth", "groups": []});
+        send("POST /v1/settings/apply?set=people", "", json!({"sign_ins": [provider]}));
+        let secret = &send("POST /v1/sign-in/start", "", json!({}))["secret"];
+        assert!(send("POST /v1/sign-in", "", json!({"secret": secret}))["token"].is_null());
+        let request = json!({"name": "guest", "grant": {"kind": "api", "role": "viewer"}});
+        let token = &send("POST /v1/tokens?holder=guest", "", request)["secret"];
+        let header = format!("authorization: Bearer {}\r\n", token.as_str().expect("a token"));
+        let (signing_request, _key) = berth_wire::pki::request().expect("a key");
+        send("POST /v1/caller/certificate", &header, json!({"signing_request": signing_request}));
+        send("DELETE /v1/users/guest", "", Value::Null);
+        send("POST /v1/users/guest/allow", "", Value::Null);
     }
 
     /// Runs these phases of Schemathesis. No request may get a 500.

@@ -50,6 +50,8 @@ pub struct Cell {
     pub nodes: Vec<Node>,
     pub authority: Authority,
     serving: Vec<Serving>,
+    /// The arguments for another listener of `/v1`.
+    server: (Arc<SharedState>, Tls, ApiMetrics, Registry),
     directory: tempfile::TempDir,
 }
 
@@ -77,6 +79,18 @@ pub fn with_networks<F: Future<Output = ()>>(hosts: usize, test: impl FnOnce(Cel
 }
 
 impl Cell {
+    /// Returns a client with a new certificate, on a TLS listener of its own.
+    pub async fn certified_client(&self, role: Role, id: &str) -> berth_client::Client {
+        let (shared, tls, metrics, registry) = self.server.clone();
+        let options =
+            v1::Options::new(Listener { address: "127.0.0.1:0".parse().unwrap(), tls: true });
+        let api = v1::listen(options, shared, self.scheduler.clone(), tls, metrics, registry)
+            .await
+            .unwrap();
+        let own = identity(&self.authority, &self.directory, role, id);
+        berth_client::Client::new(&[format!("https://{}", api.address())], Some(&own)).unwrap()
+    }
+
     pub async fn start(hosts: usize) -> Cell {
         Self::start_with(hosts, SMALL, Limits::default(), "127.0.0.1:0").await
     }
@@ -137,6 +151,7 @@ impl Cell {
         )
         .await
         .unwrap();
+        let server = (shared.clone(), tls.clone(), metrics.clone(), registry.clone());
         let api = v1::serve_with(
             v1::Options {
                 listener: at_address,
@@ -168,7 +183,16 @@ impl Cell {
             .unwrap();
         let (docker_at, api_at) = (docker.address(), api.address());
         let serving = vec![docker, api];
-        Cell { scheduler, docker: docker_at, api: api_at, nodes, authority, serving, directory }
+        Cell {
+            scheduler,
+            docker: docker_at,
+            api: api_at,
+            nodes,
+            authority,
+            serving,
+            server,
+            directory,
+        }
     }
 
     /// Adds a host and waits until it has registered.
