@@ -154,6 +154,8 @@ settings! {
     Unrestored: SAFEGUARDS for [Record::Volume(_)];
     SignIn(Arc<SignIn>): SAFEGUARDS for [Record::Cell];
     Accounts(Arc<Accounts>): SAFEGUARDS for [Record::Cell];
+    /// The error of a job that found a backup damaged, until a backup or a verification succeeds.
+    DamagedBackup(String): SAFEGUARDS for [Record::Volume(_)];
 }
 
 impl Setting {
@@ -334,6 +336,10 @@ impl Extension {
 
     pub fn clock_jump(&self) -> ClockJump {
         value!(self, ClockJump).copied().unwrap_or_default()
+    }
+
+    pub fn damaged_backup(&self) -> Option<&str> {
+        value!(self, DamagedBackup).map(String::as_str)
     }
 
     pub fn sign_in(&self) -> Option<&SignIn> {

@@ -57,6 +57,8 @@ pub enum SchedulerProblem {
     SocketsUnserved(HostId),
     /// The certificate in `public_tls` needs attention, for this reason.
     PublicCertificate(String),
+    /// The datastore's copies of images are in doubt, and listing them keeps failing.
+    ImagesUnlisted(DatastoreId),
 }
 
 /// The largest recent step of the cell's time. It was a wrong clock if the time later returns into it.

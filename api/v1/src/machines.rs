@@ -133,6 +133,15 @@ fn of_scheduler(fleet: &Fleet, id: u64, problem: &SchedulerProblem) -> Option<Fi
                 "open its stream port to the schedulers, whose logs have the error",
             )
         },
+        SchedulerProblem::ImagesUnlisted(id) => Finding {
+            kind: "datastore",
+            name: show::datastore_name(fleet, *id),
+            ..warning(
+                None,
+                "cannot be listed, so a failover may find its copies of images missing",
+                "check its mount; the leader's log has the error",
+            )
+        },
         SchedulerProblem::DatastoreFilling(id) => Finding {
             kind: "datastore",
             name: show::datastore_name(fleet, *id),

@@ -206,6 +206,14 @@ impl Scheduler {
         sockets.send_modify(|all| _ = all.insert(host, super::clock::now()));
     }
 
+    /// Adds to this scheduler's report that it cannot check the copies of images on a datastore.
+    pub fn report_unlisted_images(&self, datastore: berth_model::DatastoreId) {
+        self.shared
+            .check
+            .unlisted_images
+            .send_modify(|all| _ = all.insert(datastore, super::clock::now()));
+    }
+
     /// Commits a command and waits until this replica has applied it. If the outcome is unknown,
     /// retries with the same idempotency key until the deadline.
     pub async fn submit(&self, request: Request) -> Result<Accepted, SubmitError> {

@@ -50,6 +50,8 @@ pub(super) struct SelfCheck {
     pub panics: watch::Sender<BTreeMap<&'static str, Instant>>,
     /// The time at which the Docker sockets on each host were last found unreachable.
     pub unserved_sockets: watch::Sender<BTreeMap<HostId, Instant>>,
+    /// The time at which a listing of each datastore's images last failed.
+    pub unlisted_images: watch::Sender<BTreeMap<berth_model::DatastoreId, Instant>>,
     /// One sample for each minute, oldest first.
     pub history: watch::Sender<VecDeque<Sample>>,
 }
@@ -154,6 +156,9 @@ impl SelfCheck {
             at.elapsed() < SOCKET_ATTEMPT_MAX && fleet.host(**id).is_some_and(Host::is_connected)
         });
         problems.extend(unserved.map(|(id, _)| SchedulerProblem::SocketsUnserved(*id)));
+        let unlisted = self.unlisted_images.borrow();
+        let unlisted = unlisted.iter().filter(|(_, at)| at.elapsed() < MINUTE * 2);
+        problems.extend(unlisted.map(|(id, _)| SchedulerProblem::ImagesUnlisted(*id)));
         let rejections = self.rejections.0.borrow();
         problems.extend(
             rejections.values().filter(|(at, _)| at.elapsed() < MINUTE).map(|(_, it)| it.clone()),

@@ -227,6 +227,7 @@ pub async fn start(
         authority: options.authority,
         panics: Default::default(),
         unserved_sockets: Default::default(),
+        unlisted_images: Default::default(),
         history: Default::default(),
     });
     let checking =

@@ -15,17 +15,25 @@ use std::time::Duration;
 
 const AUDITS_MAX: usize = 32;
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(10);
+/// The status shows a datastore after this many failures in a row.
+const FAILURES_MAX: u32 = 6;
 
 pub(super) struct ImageAudits {
     controllers: Arc<Controllers>,
     /// Each job yields the time of the doubt that it has settled, if it succeeds.
     jobs: BTreeMap<DatastoreId, Job<Option<Timestamp>>>,
     settled: BTreeMap<DatastoreId, Timestamp>,
+    failures: BTreeMap<DatastoreId, u32>,
 }
 
 impl From<Arc<Controllers>> for ImageAudits {
     fn from(controllers: Arc<Controllers>) -> Self {
-        Self { controllers, jobs: Default::default(), settled: Default::default() }
+        Self {
+            controllers,
+            jobs: Default::default(),
+            settled: Default::default(),
+            failures: Default::default(),
+        }
     }
 }
 
@@ -41,10 +49,18 @@ impl Controller for ImageAudits {
                 self.jobs.insert(id, job);
             } else if let Some(Some(doubt)) = job.await {
                 self.settled.insert(id, doubt);
+                self.failures.remove(&id);
+            } else {
+                let failures = self.failures.entry(id).or_default();
+                *failures += 1;
+                if *failures >= FAILURES_MAX {
+                    self.controllers.scheduler.report_unlisted_images(id);
+                }
             }
         }
         let Some(doubts) = pass.compute(image_copies::doubts).await else { return Ok(()) };
         self.settled.retain(|id, settled| doubts.get(id).is_some_and(|doubt| doubt <= settled));
+        self.failures.retain(|id, _| doubts.contains_key(id));
         for (id, doubt) in doubts {
             if self.settled.contains_key(&id)
                 || self.jobs.contains_key(&id)

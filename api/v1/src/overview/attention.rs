@@ -13,7 +13,7 @@ use berth_model::recovery::Hold;
 use berth_model::self_check::PAUSED_LABEL;
 use berth_model::view::AttentionView;
 use berth_model::view::HoldView;
-use berth_model::{Cluster, ContainerVm, EndpointId, JobState, Rule, VmState, Volume};
+use berth_model::{Cluster, ContainerVm, EndpointId, Rule, VmState, Volume};
 use berth_scheduler::Fleet;
 use berth_scheduler_core::fleet::Downtime;
 use berth_scheduler_core::fleet::ORPHAN_OF;
@@ -21,8 +21,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 const ITEMS_PER_KIND_MAX: usize = 10;
-/// Part of a node's error for a backup with bad chunks.
-const DAMAGED_BACKUP: &str = " is damaged (";
 /// Fraction of an endpoint's quota at which the overview warns that the quota is nearly used up.
 const QUOTA_WARNING_RATIO: f64 = 0.9;
 
@@ -206,18 +204,12 @@ fn missing_disks(fleet: &Fleet, owner: EndpointId) -> Vec<AttentionView> {
         .collect()
 }
 
-/// Lists the volumes that an incomplete restore keeps closed, and those whose last job found a damaged backup.
+/// Lists the volumes that an incomplete restore keeps closed, and those with a damaged backup.
 fn failed_restores(fleet: &Fleet, owner: EndpointId) -> Vec<AttentionView> {
     let report = |volume: &Volume| {
-        let job = volume.job.as_ref().filter(|it| !it.state.is_in_progress())?;
-        let damage = match &job.state {
-            JobState::Failed { why } if why.contains(DAMAGED_BACKUP) => Some(why),
-            JobState::Failed { .. }
-            | JobState::Going { .. }
-            | JobState::Cancelled
-            | JobState::Done { .. } => None,
-        };
-        let (critical, summary) = match fleet.restore_problem(volume) {
+        let is_idle = volume.job.as_ref().is_some_and(|it| !it.state.is_in_progress());
+        let damage = fleet.extension(&berth_model::Record::Volume(volume.id)).damaged_backup();
+        let (critical, summary) = match fleet.restore_problem(volume).filter(|_| is_idle) {
             Some(problem) => (true, problem.to_owned()),
             None => (false, format!("{}; take a new backup", damage?)),
         };

@@ -1,4 +1,4 @@
-//! Deleting a backup while jobs run on other volumes of the endpoint.
+//! Damaged backups, and deleting a backup while jobs run on other volumes of the endpoint.
 
 use super::super::testing::*;
 use berth_model::command::CommandBody;
@@ -9,9 +9,12 @@ fn start(n: u8, work: &VolumeWork) -> CommandBody {
 }
 
 fn end(cell: &mut Cell, n: u8) {
+    end_as(cell, n, JobState::Done { note: String::new() });
+}
+
+fn end_as(cell: &mut Cell, n: u8, state: JobState) {
     let id = volume_id(n);
     let since = cell.fleet.volume(id).unwrap().job.as_ref().unwrap().since;
-    let state = JobState::Done { note: String::new() };
     let report = Box::new(JobReport { state, snapshots: None });
     cell.apply(CommandBody::TellVolumeJob { id, since, report }).unwrap();
 }
@@ -51,4 +54,28 @@ fn backup_deletion_conflicts_with_jobs_on_backups_of_same_volume() {
     }
     let refused = cell.apply(start(1, &drop("vault", "../a")));
     assert!(matches!(refused, Err(Rejection::Invalid { .. })), "{refused:?}");
+}
+
+#[test]
+fn damaged_backup_is_remembered_until_a_new_backup_succeeds() {
+    let mut cell = Cell::with_volumes(1);
+    cell.raise_level(berth_model::FeatureLevel::SAFEGUARDS);
+    cell.create_volume(new_volume(1, 100)).unwrap();
+    let (store, name, record) =
+        ("vault".to_owned(), "b".to_owned(), berth_model::Record::Volume(volume_id(1)));
+    let why = "backup data-1/a is damaged (chunk 1)";
+    cell.apply(start(
+        1,
+        &VolumeWork::Verify { store: store.clone(), backup: "data-1/a".to_owned() },
+    ))
+    .unwrap();
+    end_as(&mut cell, 1, JobState::Failed { why: why.to_owned() });
+    for (work, expected) in [
+        (VolumeWork::Snapshot { name: name.clone(), keep: 0 }, Some(why)),
+        (VolumeWork::BackUp { store, name, keep: 0 }, None),
+    ] {
+        cell.apply(start(1, &work)).unwrap();
+        end(&mut cell, 1);
+        assert_eq!(cell.fleet.extension(&record).damaged_backup(), expected);
+    }
 }

@@ -5,8 +5,10 @@
 use crate::fleet::{ApplyContext, Fleet};
 use berth_model::protection::KnownBackups;
 use berth_model::volume::{VolumeJob, VolumeWork, series};
-use berth_model::{Record, Setting, Timestamp, Volume, VolumeId};
+use berth_model::{JobState, Record, Setting, SettingKind, Timestamp, Volume, VolumeId};
 
+/// Part of a node's error for a backup with bad chunks.
+const DAMAGED_BACKUP: &str = " is damaged (";
 const KNOWN_MAX: usize = 16;
 
 impl Fleet {
@@ -37,6 +39,30 @@ impl Fleet {
         {
             self.change_backups(at, volume.id, |known| {
                 known.retain(|it, _| it.0 != *store || it.1 != name)
+            });
+        }
+    }
+
+    /// Remembers a damaged backup beyond the volume's next job.
+    pub(super) fn note_damage(
+        &mut self,
+        at: ApplyContext,
+        id: VolumeId,
+        work: &VolumeWork,
+        state: &JobState,
+    ) {
+        let is_good = matches!(work, VolumeWork::BackUp { .. } | VolumeWork::Verify { .. })
+            && matches!(state, JobState::Done { .. });
+        if is_good {
+            self.change_extension(at, Record::Volume(id), |it| {
+                it.remove(SettingKind::DamagedBackup)
+            });
+        } else if let JobState::Failed { why } = state
+            && why.contains(DAMAGED_BACKUP)
+            && self.has_safeguards()
+        {
+            self.change_extension(at, Record::Volume(id), |it| {
+                it.set(Setting::DamagedBackup(why.clone()))
             });
         }
     }

@@ -118,6 +118,7 @@ impl Fleet {
             volume.job = Some(updated);
         });
         self.note_job_state(at, id, &job.work, &reported);
+        self.note_damage(at, id, &job.work, &reported);
         if is_done {
             self.note_backups(at, id, &job);
         }
