@@ -172,7 +172,7 @@ impl BackupStore {
         chunks
     }
 
-    /// Keeps a host from adding readable backups to an encrypted store, or backups with a key that nobody has saved.
+    /// Keeps a host from adding readable backups to an encrypted store, or backups with a stray key.
     /// The marker lists the fingerprints of the store's keys, and only a host with one of those may add another.
     async fn check_encryption(&self) -> Result<(), String> {
         let marker = self.root.clone().join(ENCRYPTED);
