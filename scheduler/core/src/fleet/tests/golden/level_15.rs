@@ -262,5 +262,6 @@ fn encodings_for_sign_in_are_stable() {
 #[test]
 fn encodings_for_damaged_backups_and_unlisted_images_are_stable() {
     let problem = berth_model::self_check::SchedulerProblem::ImagesUnlisted(store_id(1));
-    expect!["2701610e1001010101010101010101010101010101"].assert_eq(&hex(&encode(&(Setting::DamagedBackup("a".to_owned()), problem))));
+    expect!["2701610e1001010101010101010101010101010101"]
+        .assert_eq(&hex(&encode(&(Setting::DamagedBackup("a".to_owned()), problem))));
 }
