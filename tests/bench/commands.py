@@ -12,7 +12,7 @@ BURST = 20
 
 
 def measure(setup: Setup, host: str) -> dict[str, float]:
-    """Returns each command's median time in milliseconds. Removes all containers of the endpoint."""
+    """Runs one round, and returns each command's median time in milliseconds. Removes all containers of the endpoint."""
     samples: dict[str, list[float]] = {}
 
     def docker(line: str) -> None:
@@ -48,23 +48,22 @@ def measure(setup: Setup, host: str) -> dict[str, float]:
     timed("`ps -a` with 100 containers", "ps -a", 11)
     timed("`rm`", "rm c{}", 100)
     (setup.work / "in").write_bytes(os.urandom(64 << 20))
-    for _ in range(setup.rounds):
-        timed(f"{BURST} concurrent `run --rm`", "run --rm busybox true", clients=BURST)
-        reset()
-        timed(f"{BURST} concurrent `run -d`", "run -d busybox sleep 600", clients=BURST)
-        reset()
-        docker("run -d --name copy busybox sleep 600")
-        docker("run -d --name dd busybox sleep 600")
-        wait_until_idle()
-        timed("`exec dd` of 64 MiB to a file", "exec dd dd if=/dev/zero of=/file bs=1M count=64 status=none")
-        timed("`cp` of 64 MiB in", "cp in copy:/file")
-        timed("`cp` of 64 MiB out", "cp copy:/file out")
-        timed("`exec cat` of 64 MiB", "exec copy cat /file")
-        if not filecmp.cmp(setup.work / "in", setup.work / "out", shallow=False):
-            raise RuntimeError("the file that was copied out differs from the original")
-        reset()
+    timed(f"{BURST} concurrent `run --rm`", "run --rm busybox true", clients=BURST)
+    reset()
+    timed(f"{BURST} concurrent `run -d`", "run -d busybox sleep 600", clients=BURST)
+    reset()
+    docker("run -d --name copy busybox sleep 600")
+    docker("run -d --name dd busybox sleep 600")
+    wait_until_idle()
+    timed("`exec dd` of 64 MiB to a file", "exec dd dd if=/dev/zero of=/file bs=1M count=64 status=none")
+    timed("`cp` of 64 MiB in", "cp in copy:/file")
+    timed("`cp` of 64 MiB out", "cp copy:/file out")
+    timed("`exec cat` of 64 MiB", "exec copy cat /file")
+    if not filecmp.cmp(setup.work / "in", setup.work / "out", shallow=False):
+        raise RuntimeError("the file that was copied out differs from the original")
+    reset()
     # The first few runs create the VM template for this memory size.
     timed("`run --rm -m 2g`", "run --rm -m 2g busybox true", 11)
     reset()
-    timed("The same with `berth.boot=cold`", "run --rm -m 2g -l berth.boot=cold busybox true", setup.rounds)
+    timed("The same with `berth.boot=cold`", "run --rm -m 2g -l berth.boot=cold busybox true")
     return {name: statistics.median(times) for name, times in samples.items()}

@@ -1,10 +1,9 @@
 """Large cells through their public APIs: `berth bench fleet` at several sizes, and Nomad."""
 from functools import partial
-from statistics import median
 
 import nomad
-from harness import Figures, Setup, medians
-from pages import Blocks, lines, table, text
+from harness import Figures, Setup, medians, medians_of, repeat
+from pages import Blocks, exact, lines, table, text
 
 RATE = ("fill", "vms_per_second")
 # Container VMs in each cell that is compared with Nomad.
@@ -19,11 +18,11 @@ def measure(setup: Setup, hosts: int, clusters: int, vms: int, tenants: int, *op
 
 
 def placement(setup: Setup) -> Blocks:
-    peer = median(nomad.placements_per_second(setup.work, 1000, 100) for _ in range(setup.rounds))
+    peer = medians(setup, lambda: {RATE: nomad.placements_per_second(setup.work, 1000, 100)})[RATE]
     cells = {(hosts, clusters): measure(setup, hosts, clusters, vms, 0, "--no-faults")
              for hosts, clusters, vms in ((1000, 10, 10_000), (10_000, 100, PLAIN_VMS), (10_000, 1, PLAIN_VMS))}
-    rows: list[list[str | float]] = [["Nomad: allocations placed", 1000, "", peer, 1, ""]]
-    rows += [["berth: container VMs running", hosts, clusters, it[RATE], it[RATE] / peer, it["fill", "p99_ms"]]
+    rows: list[list[str | float]] = [["Nomad: allocations placed", exact(1000), "", peer, exact(1), ""]]
+    rows += [["berth: container VMs running", exact(hosts), exact(clusters), it[RATE], it[RATE] / peer, it["fill", "p99_ms"]]
              for (hosts, clusters), it in cells.items()]
     small, large = cells[1000, 10], cells[10_000, 100]
     return {
@@ -64,8 +63,17 @@ def fleet(setup: Setup) -> Blocks:
 
 
 def restart(setup: Setup) -> Blocks:
-    figures = setup.bench("restart", "--hosts=1000", "--vms=100000", "--rounds=3", f"--directory={setup.work}")
+    # In `berth bench restart`, `--rounds` is the number of kills in one cell.
+    options = "--hosts=1000", "--vms=100000", "--rounds=3", f"--directory={setup.work}"
+    rounds = repeat(setup, partial(setup.bench, "restart", *options))
+    figures = medians_of(rounds) | {("restart", "worst"): max(it["restart", "worst"] for it in rounds)}
     columns = {"Snapshot, MiB": ("snapshot", "size"), "Decoding it, ms": ("snapshot", "decode_ms"),
                "Failover, ms": ("failover", "median"), "Restart, ms": ("restart", "median"),
                "Worst restart, ms": ("restart", "worst")}
     return {"restart": table(list(columns), [[figures[key] for key in columns.values()]])}
+
+
+def risks(setup: Setup) -> Blocks:
+    figures = medians(setup, partial(setup.bench, "risks", "--hosts=1000", "--vms=10000"))
+    return {"risks": table(["Cell", "Assessment, ms"],
+                           ([f"`{case}`", value] for (case, name), value in figures.items() if name == "assessment_ms"))}

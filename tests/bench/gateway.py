@@ -17,7 +17,7 @@ from statistics import median
 
 import endpoints
 from harness import Figures, Setup, cpu_seconds, daemon, ip, medians, run, wait_until, wait_until_idle
-from pages import Blocks, table
+from pages import Blocks, exact, table
 
 GUEST = ["nsenter", "--net=/run/netns/guest"]
 # The server's HTTP port, and qperf's ports for control and data.
@@ -34,19 +34,19 @@ LOADS = {"requests": "Requests", "download": "MiB downloaded", "upload": "MiB up
 def gateway(setup: Setup) -> Blocks:
     resource.setrlimit(resource.RLIMIT_NOFILE, (FILES, FILES))
     with (endpoints.cell(setup, "qperf", "--hosts=1", "--replicas=1", "--spares=0", "--network-driver=kernel") as state,
-          namespace_as_guest(Path(state)), servers(setup),
-          haproxy(setup, "proxy", [], proxy_configuration()) as proxy):
-        results = {"HAProxy": medians(setup, partial(measure, setup, PROXY, proxy))}
-        for threads in 0, 2:
-            switch = restart_switch(Path(state), threads)
-            results[f"berth, `gateway_threads = {threads}`"] = medians(setup, partial(measure, setup, PUBLISHED, switch))
-        idle = idle_connections(restart_switch(Path(state), 0))
+          namespace_as_guest(Path(state))):
+        with servers(setup), haproxy(setup, "proxy", [], proxy_configuration()) as proxy:
+            results = {"HAProxy": medians(setup, partial(measure, setup, PROXY, proxy))}
+            for threads in 0, 2:
+                load_switch = partial(measure, setup, PUBLISHED, restart_switch(Path(state), threads))
+                results[f"berth, `gateway_threads = {threads}`"] = medians(setup, load_switch)
+        idle = medians(setup, partial(measure_idle, setup, Path(state)))
     rows: list[list[str | float]] = [
         [title, name, it[load, "rate"], it[load, "cpu"], it[load, "cpu"] / results["HAProxy"][load, "cpu"]]
         for load, title in LOADS.items() for name, it in results.items()]
     columns = ["Idle connections", "Switch's KiB for each", "µs to connect and fetch, first 100", "Last 100"]
     return {"gateway": table(["Work", "Proxy", "Per second", "Per CPU second", "Ratio to HAProxy"], rows),
-            "connections": table(columns, [idle])}
+            "connections": table(columns, [[exact(CONNECTIONS), *idle.values()]])}
 
 
 def switch_of(state: Path) -> int:
@@ -92,7 +92,13 @@ def answers(address: str) -> bool:
     return False
 
 
-def idle_connections(switch: int) -> list[str | float]:
+def measure_idle(setup: Setup, state: Path) -> Figures:
+    """Uses a new switch and a new server, so that neither has memory or connections from an earlier round."""
+    with servers(setup):
+        return idle_connections(restart_switch(state, 0))
+
+
+def idle_connections(switch: int) -> Figures:
     """Opens connections one after another, with one request on each, and then checks that all still work."""
     def resident_kib() -> int:
         return int(re.findall(r"VmRSS:\s+(\d+)", Path(f"/proc/{switch}/status").read_text())[0])
@@ -114,7 +120,8 @@ def idle_connections(switch: int) -> list[str | float]:
         memory = resident_kib() - before
         for connection in connections:
             ask(connection)
-    return [CONNECTIONS, memory / CONNECTIONS, median(times[:100]), median(times[-100:])]
+    return {("each", "kib"): memory / CONNECTIONS, ("first", "us"): median(times[:100]),
+            ("last", "us"): median(times[-100:])}
 
 
 def proxy_configuration() -> str:

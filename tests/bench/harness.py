@@ -99,12 +99,21 @@ def cpu_seconds(process: int) -> float:
     return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
 
 
-def medians(setup: Setup, measure: Callable[[], Figures]) -> Figures:
+def repeat(setup: Setup, measure: Callable[[], Figures]) -> list[Figures]:
+    """Returns the figures of each round. A round starts on an idle machine."""
     rounds = []
     for _ in range(setup.rounds):
         wait_until_idle()
         rounds.append(measure())
+    return rounds
+
+
+def medians_of(rounds: list[Figures]) -> Figures:
     return {key: statistics.median(figures[key] for figures in rounds if key in figures) for key in rounds[0]}
+
+
+def medians(setup: Setup, measure: Callable[[], Figures]) -> Figures:
+    return medians_of(repeat(setup, measure))
 
 
 def ip(*lines: str) -> None:

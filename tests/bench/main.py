@@ -1,4 +1,4 @@
-"""Benchmarks berth against Docker Engine, Nomad and plain QEMU, and prints Markdown tables.
+"""Benchmarks berth against Docker Engine, Nomad, HAProxy and plain QEMU, and prints Markdown tables.
 
 Everything runs in temporary network namespaces without a route to the outside. It needs root.
 """
@@ -19,22 +19,28 @@ import ceiling
 import commands
 import endpoints
 import pages
-from fleet import fleet, placement, restart
+from backups import backups
+from fleet import fleet, placement, restart, risks
 from gateway import gateway
 from harness import Figures, Setup, daemon, medians, run
 from migration import migration
-from pages import Blocks, lines, table, text
+from mounts import mounts
+from pages import Blocks, exact, lines, table, text
 from services import services
 from vip import vip
 from workload import REPLICAS_PER_HOST_MAX, Workload
 
 
 def docker(setup: Setup) -> Blocks:
-    with endpoints.cell(setup, "busybox", "--hosts=4"):
-        ours = commands.measure(setup, endpoints.CELL)
-    with endpoints.engine(setup, "busybox") as engine:
-        theirs = commands.measure(setup, engine)
-    rows = ((name, round(ms), round(theirs[name]), ms / theirs[name]) for name, ms in ours.items())
+    def compare() -> Figures:
+        with endpoints.cell(setup, "busybox", "--hosts=4"):
+            times = {("berth", name): ms for name, ms in commands.measure(setup, endpoints.CELL).items()}
+        with endpoints.engine(setup, "busybox") as engine:
+            return times | {("engine", name): ms for name, ms in commands.measure(setup, engine).items()}
+
+    figures = medians(setup, compare)
+    ours, theirs = ({name: ms for (it, name), ms in figures.items() if it == system} for system in ("berth", "engine"))
+    rows = ((name, ms, theirs[name], ms / theirs[name]) for name, ms in ours.items())
     headlines = {"`docker run --rm busybox true`": "`run --rm busybox true`",
                  f"{commands.BURST} of those at once": f"{commands.BURST} concurrent `run --rm`"}
     return {"docker": table(["Command", "berth ms", "Docker Engine ms", "Ratio"], rows),
@@ -94,13 +100,15 @@ def decisions(setup: Setup) -> Blocks:
     names = ["cpu_us_per_decision", "decide_us", "apply_us", "sync_us", "bytes_per_vm"]
     sizes = {hosts: medians(setup, partial(setup.bench, "plan", "--only=churn", "--hosts", hosts))
              for hosts in (100, 1000, 10_000, 100_000)}
-    rows = ([hosts, *(figures["churn", name] for name in names), figures["churn", names[0]] / sizes[1000]["churn", names[0]]]
-            for hosts, figures in sizes.items())
+    rows: list[list[str | float]] = [
+        [exact(hosts), *(it["churn", name] for name in names), it["churn", names[0]] / sizes[1000]["churn", names[0]]]
+        for hosts, it in sizes.items()]
     columns = ["Hosts", "CPU µs per decision", "Decide", "Apply", "Sync", "Bytes per VM", "CPU ratio"]
     return {"decisions": table(columns, rows)}
 
 
 def packing(setup: Setup) -> Blocks:
+    """Runs once, because the results are deterministic."""
     sources = [(path.name.split(".")[0], "azure", [f"--trace=azure:{path}", "--first=50000"]) for path in setup.traces]
     rows: list[list[str | float]] = []
     for name, case, options in sources or [("synthetic", "made-up", ["--first=10000"])]:
@@ -109,57 +117,92 @@ def packing(setup: Setup) -> Blocks:
             bound = figures[case, "lower_bound"]
             over = [figures[case, figure] / bound - 1 for figure in ("best_fit", "hosts_used", "hosts_after_moves")]
             plans = [(f"budget-{percent}%", "budget_moves") for percent in (1, 2, 5)] + [(case, "moves")]
-            saved = [f"{figures[plan, 'hosts_saved']:.0f} / {figures[plan, moves]:.0f}" for plan, moves in plans]
-            rows.append([name, host, bound, *(f"{share * 100:.1f} %" for share in over), *saved])
+            saved = [f"{exact(figures[plan, 'hosts_saved'])} / {exact(figures[plan, moves])}" for plan, moves in plans]
+            rows.append([name, host, exact(bound), *(f"{text(share * 100)} %" for share in over), *saved])
     return {"packing": table(["Trace", "vCPUs, GiB", "Bound", "Best fit", "Online", "After moves",
                               "Hosts saved / moves: 1 %", "2 %", "5 %", "10 %"], rows)}
 
 
-DOCUMENTED = {part.__name__: part
-              for part in (docker, network, vip, gateway, migration, storage, placement, fleet, services, restart, packing)}
+# The parts of a whole run, and the blocks of docs/performance.md that each fills.
+TABLES = {docker: ["docker"], network: ["network"], vip: ["vip"], gateway: ["gateway", "connections"],
+          migration: ["migration", "failover"], storage: ["storage"], mounts: ["mounts"], backups: ["backups"],
+          placement: ["placement", "questions"], fleet: ["fleet"], services: ["services"], restart: ["restart"],
+          risks: ["risks"], packing: ["packing"]}
+DOCUMENTED = {part.__name__: part for part in TABLES}
 PARTS = DOCUMENTED | {part.__name__: part for part in (disks, decisions)}
+PEERS = {"Docker Engine": ("dockerd", "--version"), "Nomad": ("nomad", "--version"), "HAProxy": ("haproxy", "-v"),
+         "QEMU": ("qemu-system-x86_64", "--version")}
+# Git pathspecs of the files that may differ from the measured commit. They affect neither the binary nor the method.
+UNMEASURED = "*.md", "tests/releases/checks.json"
+
+
+def machine() -> str:
+    model = re.findall(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())[0]
+    return f"{os.cpu_count()} cores of {model}, guests under {ceiling.ACCELERATOR.upper()}"
 
 
 def describe(berth: Path, is_given: bool, rounds: int, seconds: int) -> str:
     """Returns the commit, the machine and the versions of the peers."""
     is_clone = (pages.ROOT / ".git").exists()
     commit = run("git", "-C", pages.ROOT, "rev-parse", "--short=8", "HEAD").strip() if is_clone else "unknown"
-    model = re.findall(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())[0]
     build = "incremental release" if os.environ.get("CARGO_PROFILE_RELEASE_INCREMENTAL") == "true" else "release"
     origin = f"Binary {berth}" if is_given else f"Commit {commit}, {build} build"
-    programs = {"berth": str(berth), "QEMU": "qemu-system-x86_64", "Docker Engine": "dockerd", "Nomad": "nomad",
-                "HAProxy": "haproxy"}
-    versions = [name + " " + re.findall(r"\d+\.\d+\.\d+", run(path, "-v" if path == "haproxy" else "--version"))[0]
-                for name, path in programs.items() if shutil.which(path)]
-    return (f"{origin}, {'one round' if rounds == 1 else f'median of {rounds} rounds'}. "
-            f"{os.cpu_count()} cores of {model}, guests under {ceiling.ACCELERATOR.upper()}.\n"
-            f"{', '.join(versions)}. Each qperf and fio test ran for {seconds} s.\n")
+    versions = [name + " " + re.findall(r"\d+\.\d+\.\d+", run(program, flag))[0]
+                for name, (program, flag) in ({"berth": (str(berth), "--version")} | PEERS).items() if shutil.which(program)]
+    return (f"{origin}, {'one round' if rounds == 1 else f'median of {rounds} rounds'}. {machine()}.\n"
+            f"{', '.join(versions)}. Each qperf, wrk and fio test ran for {seconds} s.\n")
 
 
-def measure_part(name: str, options: argparse.Namespace) -> Blocks:
-    """Runs a part, and stores its result beside the binary for `--resume`."""
-    berth = options.inputs[0]
-    settings = options.seconds, options.rounds, options.trace, Workload(options.hosts, options.replicas)
-    key = hashlib.sha256(berth.read_bytes() + repr(settings).encode())
-    stored = berth.parent / "bench" / f"{name}-{key.hexdigest()[:16]}.json"
+def digest(file: Path) -> str:
+    return hashlib.sha256(file.read_bytes()).hexdigest()
+
+
+def measure_part(name: str, options: argparse.Namespace, binary_digest: str) -> Blocks:
+    """Runs a part, and stores its result for `--resume`. The key has the binary's content, but not the commit."""
+    berth, assets, images, busybox = options.inputs
+    traces = options.trace if name == "packing" else []
+    settings = options.seconds, options.rounds, traces, Workload(options.hosts, options.replicas)
+    key = hashlib.sha256(repr((binary_digest, machine(), settings)).encode())
+    stored = (options.results or berth.parent / "bench") / f"{name}-{key.hexdigest()[:16]}.json"
     if not (options.resume and stored.exists()):
+        stored.parent.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=options.directory.resolve()) as work:
-            _, assets, images, busybox = options.inputs
-            setup = Setup(berth, assets, images, busybox, Path(work), *settings)
-            result = PARTS[name](setup)
-        stored.parent.mkdir(exist_ok=True)
+            result = PARTS[name](Setup(berth, assets, images, busybox, Path(work), *settings))
+        if digest(berth) != binary_digest:
+            raise RuntimeError(f"{berth} changed during the run")
         stored.write_text(json.dumps(result))
     blocks: Blocks = json.loads(stored.read_text())
     return blocks
+
+
+def write_errors(options: argparse.Namespace) -> list[str]:
+    """Returns the reasons why `--write` could not publish this run."""
+    errors = pages.marker_errors(name for names in TABLES.values() for name in names)
+    if options.parts:
+        errors.append("--write needs the results of one whole run; name no part")
+    if options.berth:
+        errors.append("--write names the measured commit, so it needs its own build; leave out --berth")
+    if not options.trace:
+        errors.append("--write publishes the packing of the Azure traces; pass --trace for each")
+    if changes := run("git", "-C", pages.ROOT, "status", "--porcelain", "--", *(f":!{it}" for it in UNMEASURED)):
+        errors.append(f"--write names the measured commit; commit these changes first:\n{changes.rstrip()}")
+    # xtask provides the peers only after it has validated the arguments.
+    if options.inputs:
+        errors += [f"--write needs {name}, but {program} is not on the PATH"
+                   for name, (program, _) in PEERS.items() if not shutil.which(program)]
+    return errors
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="cargo xtask bench", description=__doc__)
     parser.add_argument("parts", nargs="*", metavar="PART", help=f"{', '.join(PARTS)}; default: all but the last two")
     parser.add_argument("--write", action="store_true", help="put the results into the README and docs/performance.md")
-    parser.add_argument("--resume", action="store_true", help="keep the results of parts that finished with the same binary")
+    parser.add_argument("--resume", action="store_true",
+                        help="keep the results of parts that finished with the same binary, CPU model and settings")
+    parser.add_argument("--results", type=Path, metavar="DIR",
+                        help="where finished parts are stored; default: the folder bench beside the binary")
     parser.add_argument("--berth", type=Path, metavar="FILE", help="measure this binary instead of a new release build")
-    parser.add_argument("--seconds", type=int, default=3, help="duration of each qperf and fio test; default 3")
+    parser.add_argument("--seconds", type=int, default=3, help="duration of each qperf, wrk and fio test; default 3")
     parser.add_argument("--rounds", type=int, default=3, help="measurements to take the median of; default 3")
     parser.add_argument("--hosts", type=int, default=1000, help="simulated hosts of the part services; default 1000")
     parser.add_argument("--replicas", type=int, default=10_000, help="replicas of the part services; default 10000")
@@ -175,12 +218,8 @@ def main() -> None:
         parser.error(f"--hosts must be at least 10, and --replicas between 1 and {REPLICAS_PER_HOST_MAX} for each host")
     if missing := [path for path in (*options.trace, options.directory, options.berth) if path and not path.exists()]:
         parser.error(f"{missing[0]} does not exist")
-    if options.write and options.parts:
-        parser.error("--write needs the results of one whole run; name no part")
-    if options.write and options.berth:
-        parser.error("--write names the measured commit, so it needs its own build; leave out --berth")
-    if options.write and run("git", "-C", pages.ROOT, "status", "--porcelain"):
-        parser.error("--write names the measured commit; commit your changes first")
+    if options.write and (errors := write_errors(options)):
+        parser.error("\n".join(errors))
     if not options.inputs:
         # xtask first runs this script without --inputs, to validate the arguments before it builds anything.
         print("parts:", *(options.parts or DOCUMENTED))
@@ -194,8 +233,9 @@ def main() -> None:
     endpoints.create_lan()
     blocks = {"run": describe(options.inputs[0], bool(options.berth), options.rounds, options.seconds)}
     print(blocks["run"], flush=True)
+    binary_digest = digest(options.inputs[0])
     for name in options.parts or DOCUMENTED:
-        result = measure_part(name, options)
+        result = measure_part(name, options, binary_digest)
         tables = (it for block, it in result.items() if not block.startswith("headline"))
         print(f"## {name}\n", *tables, sep="\n", flush=True)
         blocks |= result

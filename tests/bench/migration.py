@@ -3,16 +3,19 @@ import json
 import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from statistics import median
 
 import endpoints
-from harness import Setup, run, wait_until
+from harness import Figures, Setup, medians_of, repeat, run, wait_until
 from pages import Blocks, lines, table, text
 
 PORT = 6379
 DRIVERS = {"`kernel`": ["--network-driver=kernel"], "`kernel`, VXLAN": ["--network-driver=kernel", "--vxlan=4789"],
            "`switch`": ["--network-driver=switch"]}
-MIGRATIONS_EACH_WAY = 3
+CLIENTS = INSIDE, OUTSIDE = "container on a third host", "published port"
+# The targets of a round's migrations. Redis must end on h1, which is then killed.
+TARGETS = "h2", "h1"
 # Each client asks whether the key `stop` exists, and repeats that after this time until it does.
 SLEEP_SECONDS = 0.01
 # A measurement continues until the source has stopped forwarding frames.
@@ -30,23 +33,34 @@ def migration(setup: Setup) -> Blocks:
     rows: list[list[str | float]] = []
     outages, headlines = {}, []
     for driver, options in DRIVERS.items():
-        with endpoints.cell(setup, "redis", "--hosts=3", "--ports-at-hosts", *options) as state:
-            address = start_containers(setup)
-            _, *idle = measure(setup, address, None)
-            samples = [measure(setup, address, host) for host in ["h2", "h1"] * MIGRATIONS_EACH_WAY]
-            outages[driver] = outage(setup, address, state)
-        downtimes, *waits = zip(*samples, strict=True)
-        for client, before, during in zip(["container on a third host", "published port"], idle, waits, strict=True):
-            rows.append([driver, client, median(downtimes), max(downtimes), median(during), max(during), before])
+        rounds = repeat(setup, partial(measure_cell, setup, options))
+        figures = medians_of(rounds)
+        worst = {name: max(it[name, "worst"] for it in rounds) for name in ("downtime", *CLIENTS)}
+        downtime, outages[driver] = figures["downtime", "median"], figures["outage", "seconds"]
+        rows += [[driver, client, downtime, worst["downtime"], figures[client, "median"], worst[client],
+                  figures[client, "idle"]] for client in CLIENTS]
         if driver == "`kernel`":
             headlines = [["Longest wait of a Redis client in a live migration",
-                          f"{text(median(waits[0]))} ms, at worst {text(max(waits[0]))}",
-                          f"The VM is paused for {text(median(downtimes))} ms"],
+                          f"{text(figures[INSIDE, 'median'])} ms, at worst {text(worst[INSIDE])}",
+                          f"The VM is paused for {text(downtime)} ms"],
                          ["Redis answers again after its host dies", f"{text(outages[driver])} s", ""]]
     columns = ["Driver", "Client", "Reported downtime ms, median", "Worst", "Longest wait ms, median", "Worst",
                "Longest wait without a migration"]
     return {"migration": table(columns, rows), "headline-migration": lines(*headlines),
             "failover": table(["Driver", "Answers again after, s"], outages.items())}
+
+
+def measure_cell(setup: Setup, options: list[str]) -> Figures:
+    """Runs one round. It needs its own cell, because it ends with the loss of a host."""
+    with endpoints.cell(setup, "redis", "--hosts=3", "--ports-at-hosts", *options) as state:
+        address = start_containers(setup)
+        _, inside, outside = measure(setup, address, None)
+        samples = [measure(setup, address, host) for host in TARGETS]
+        figures = {(INSIDE, "idle"): inside, (OUTSIDE, "idle"): outside,
+                   ("outage", "seconds"): outage(setup, address, state)}
+    for name, values in zip(("downtime", *CLIENTS), zip(*samples, strict=True), strict=True):
+        figures |= {(name, "median"): median(values), (name, "worst"): max(values)}
+    return figures
 
 
 def outage(setup: Setup, address: str, state: str) -> float:
