@@ -165,7 +165,7 @@ impl Networks {
             status.wait_for(|status| status.address().is_some() && status.address() != known).await;
     }
 
-    /// Makes the switch close the flows of the VMs that have left, for as long as the host is drained.
+    /// Makes the switch close its published ports and its flows, for as long as the host is drained.
     pub(crate) fn set_drained(&self, is_drained: bool) {
         self.change(|locked| locked.state.is_drained = is_drained);
     }

@@ -93,6 +93,18 @@ fn live_migration_preserves_connections_requests_and_output() {
     scenario.check_link_failure();
     scenario.check_leader_loss();
     scenario.check_interrupted_copy();
+    claim("each client kept one connection and got every response");
+    for (host, client) in scenario.hosts.iter().zip(&scenario.clients) {
+        let tally = client.tally();
+        assert_eq!(
+            (tally.connections, tally.answers),
+            (1, tally.count),
+            "{}: {tally:?}",
+            host.name
+        );
+    }
+    // A drained host closes its published ports, so it loses datagrams.
+    scenario.datagrams.clear();
     clients::with_concurrent_execs(&scenario.docker.clone(), "db", || {
         scenario.check_drain();
         scenario.check_rolling_host_upgrade();
@@ -102,17 +114,9 @@ fn live_migration_preserves_connections_requests_and_output() {
     let last_epoch = scenario.ask(&["get", "container-vm", "db"])["epoch"].clone();
     scenario.echo.finish();
 
-    claim("the run is unchanged, and each client kept one connection and got every response");
+    claim("the run is unchanged");
     assert_eq!(last_epoch, epoch);
-    for (host, client) in scenario.hosts.iter().zip(scenario.clients.drain(..)) {
-        let tally = client.tally();
-        assert_eq!(
-            (tally.connections, tally.answers),
-            (1, tally.count),
-            "{}: {tally:?}",
-            host.name
-        );
-    }
+    scenario.clients.clear();
 
     claim("the attach and logs -f clients received all of the output");
     let docker = scenario.docker;
@@ -260,12 +264,21 @@ impl Scenario {
         assert_ne!(host_of(&self.cell, "db"), host);
         let resets =
             || self.ask(&["get", "host", &host])["labels"]["berth.connections-reset"].clone();
-        assert_eq!(resets(), "0");
+        claim("the drained host resets and counts its outside client, and accepts no other");
+        assert_eq!(resets(), "1");
+        let address = self.hosts.iter().find(|it| it.name == host).expect("a host").address;
+        let refused =
+            std::net::TcpStream::connect((address, PORT)).expect_err("the port is closed");
+        assert_eq!(refused.kind(), std::io::ErrorKind::ConnectionRefused);
         assert_eq!(self.ask(&["host", "undrain", &host])["condition"], "connected");
         wait::until(TIMEOUT, "the host relays again", || {
             resets().as_str().map_or(Ok(()), |count| Err(count.to_owned()))
         });
         self.assert_serving();
+        for (other, client) in self.hosts.iter().zip(&self.clients) {
+            let connections = if other.name == host { 2 } else { 1 };
+            assert_eq!(client.tally().connections, connections, "{}", other.name);
+        }
     }
 
     fn check_rolling_host_upgrade(&mut self) {

@@ -252,11 +252,13 @@ fn switch(
 ) -> Result<SwitchConfig> {
     let host = generate(state, cell, process, settings)?;
     Ok(SwitchConfig {
-        // Publish containers' ports in the machine's root network namespace, where local users
-        // expect them, instead of in each host's namespace.
         container_connections: None,
         container_buffers_mib: None,
         gateway_threads: 0,
+        // Hosts that share the machine's ports are not powered off one by one.
+        serve_ports_when_drained: !settings.ports_at_hosts,
+        // Publish containers' ports in the machine's root network namespace, where local users
+        // expect them, instead of in each host's namespace.
         publish_namespace: (cell.subnet.is_some() && !settings.ports_at_hosts)
             .then(|| network::machine_namespace_path(&cell.name)),
         vxlan: settings.vxlan,

@@ -107,6 +107,9 @@ pub struct Options {
     /// Number of threads for the gateway's TCP connections, beside the thread that forwards frames.
     #[serde(default)]
     pub gateway_threads: u8,
+    /// Whether the host keeps serving published ports when it is drained. It always does with `publish_namespace`.
+    #[serde(default)]
+    pub serve_ports_when_drained: bool,
 }
 
 /// How this host reaches an external network. Set one of the fields.
@@ -315,6 +318,8 @@ impl Switch {
         let publishing = PublishOptions {
             namespace: options.publish_namespace.clone(),
             own_ports: options.own_ports.clone(),
+            serves_when_drained: options.serve_ports_when_drained
+                || options.publish_namespace.is_some(),
         };
         let gateway =
             Gateway::new(Arc::clone(&datapath), DnsServer::new(), publishing, options.limits());
@@ -384,6 +389,10 @@ impl Switch {
             ToSwitch::Release => {
                 let (reset, moving) = self.gateway.release();
                 FromSwitch::Released { reset, moving }
+            }
+            ToSwitch::Resume => {
+                self.gateway.resume();
+                self.count()
             }
             ToSwitch::Lease { word: socket_id, slot } => {
                 self.dhcp_leases.answer(&self.datapath.fabric(), socket_id, slot)

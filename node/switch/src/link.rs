@@ -66,6 +66,8 @@ struct SwitchClient {
     protocol: u16,
     /// The number of connections that were reset since the host was drained.
     reset: u64,
+    /// Whether the switch is known to serve published ports.
+    is_resumed: bool,
 }
 
 /// Keeps the switch in sync with the desired network state, and publishes the switch's status.
@@ -88,6 +90,7 @@ pub async fn run_switch_client(
         last_error: None,
         protocol: 0,
         reset: 0,
+        is_resumed: false,
     };
     let mut clock = interval(PERIOD);
     loop {
@@ -136,7 +139,7 @@ impl SwitchClient {
         let mut link = self.connect(path).await?;
         tracing::info!("connected to the switch");
         self.metrics.switch_connected.set(1);
-        self.last_error = None;
+        (self.last_error, self.is_resumed) = (None, false);
         self.apply_response(link.ask(&ToSwitch::Introduce).await?);
         let mut current = self.poll_status(&mut link).await?;
         let mut lease_clock = interval(LEASE_PERIOD);
@@ -200,13 +203,20 @@ impl SwitchClient {
         Ok(Some(Configuration { generation, state }))
     }
 
-    /// Has the switch of a drained host close the flows of the VMs that have left.
+    /// Has the switch of a drained host close its ports and flows, and open the ports after the drain.
     async fn release(
         &mut self,
         link: &mut ControlLink,
         is_drained: bool,
     ) -> Result<(), ControlError> {
-        let total = if !is_drained || self.protocol < RELEASE_PROTOCOL {
+        if self.protocol < RELEASE_PROTOCOL {
+            return Ok(());
+        }
+        let was_resumed = std::mem::replace(&mut self.is_resumed, !is_drained);
+        let total = if !is_drained {
+            if !was_resumed {
+                self.apply_response(link.ask(&ToSwitch::Resume).await?);
+            }
             self.reset = 0;
             None
         } else if let FromSwitch::Released { reset, moving } = link.ask(&ToSwitch::Release).await? {

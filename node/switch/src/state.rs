@@ -97,9 +97,11 @@ pub enum ToSwitch {
     /// Changes the service directory, and keeps the generation. The response is `Kept`. Requires
     /// protocol version 3.
     ChangeServices(Box<ServiceDirectoryUpdate>),
-    /// Closes the flows that VMs opened before they left this host. The response is `Released`.
-    /// Requires protocol version 4.
+    /// Stops serving published ports, and closes the flows that cannot leave this host. The response
+    /// is `Released`. Requires protocol version 4.
     Release,
+    /// Serves published ports again. The response is `Kept`. Requires protocol version 4.
+    Resume,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -126,7 +128,7 @@ pub enum FromSwitch {
     },
     /// One part of the switch's service directory, as a change to an empty directory.
     Services(Box<ServiceDirectoryUpdate>),
-    /// `reset` TCP connections were reset. `moving` flows were kept, because another host is taking them over.
+    /// `reset` TCP connections were reset. `moving` flows were kept, because they may still move or finish.
     Released {
         reset: u64,
         moving: u64,

@@ -23,6 +23,7 @@ pub fn options(directory: &Path) -> Options {
         container_connections: None,
         container_buffers_mib: None,
         gateway_threads: 0,
+        serve_ports_when_drained: false,
         own_ports: own_ports(),
         vxlan: None,
         uplinks: BTreeMap::new(),
@@ -275,7 +276,10 @@ async fn client_gets_dhcp_lease_from_older_switch_and_sends_it_no_services() {
                 ToSwitch::Count | ToSwitch::Change(_) => {
                     FromSwitch::Kept { generation: Generation(0), counts: Counts::default() }
                 }
-                ToSwitch::ListServices | ToSwitch::ChangeServices(_) | ToSwitch::Release => {
+                ToSwitch::ListServices
+                | ToSwitch::ChangeServices(_)
+                | ToSwitch::Release
+                | ToSwitch::Resume => {
                     panic!("protocol version 2 has no {message:?}")
                 }
                 ToSwitch::Lease { word, slot } => {

@@ -69,6 +69,7 @@ async fn clone_and_cold_booted_vm_reach_their_networks_immediately() {
         container_connections: None,
         container_buffers_mib: None,
         gateway_threads: 0,
+        serve_ports_when_drained: false,
         own_ports: [].into(),
         vxlan: None,
         uplinks: [].into(),

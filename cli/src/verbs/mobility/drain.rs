@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const RESERVATION_TIMEOUT: Duration = Duration::from_secs(3);
 /// Longer than a switch waits for the handover of a connection.
-const CONNECTION_TIMEOUT: Duration = Duration::from_secs(15);
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(25);
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct Arguments {
@@ -197,7 +197,7 @@ async fn await_reservations(client: &Client, views: &mut [HostDrainView]) -> Res
     Ok(())
 }
 
-/// Waits until the empty hosts relay nothing for the container VMs that have left, and reports their resets.
+/// Waits until the empty hosts relay no connection, and reports their resets.
 async fn await_connections(client: &Client, views: &[HostDrainView]) {
     let deadline = clock::now() + CONNECTION_TIMEOUT;
     for view in views.iter().filter(|it| it.since_ms.is_some() && it.left.is_empty()) {

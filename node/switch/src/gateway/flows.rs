@@ -29,7 +29,8 @@ const QUEUE_CAPACITY: usize = 512;
 /// A guest that no directory lists counts as gone after this long without a packet. It has then
 /// missed at least two TCP keepalive probes.
 pub const KEPT_ROUTE_TIMEOUT: Duration = Duration::from_secs(45);
-/// A drained host waits this long after a guest's move for the new host to take over its flows.
+/// A drained host waits this long after a guest's move for the new host to take over its flows, and
+/// as long for outside clients to finish.
 pub const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// A remote guest's datagram is answered with a flow notice at most this often.
 const ANNOUNCE_PERIOD: Duration = Duration::from_secs(5);
@@ -67,6 +68,8 @@ struct OpenFlow {
     has_received: bool,
     /// See [`FlowHandle::mark_outgoing`].
     is_outgoing: bool,
+    /// See [`FlowHandle::mark_relayed`].
+    is_relayed: bool,
     /// See [`FlowHandle::mark_movable`].
     is_movable: bool,
     announced_at: Instant,
@@ -174,6 +177,7 @@ impl Flows {
             client: None,
             has_received: false,
             is_outgoing: false,
+            is_relayed: false,
             is_movable: false,
             announced_at: Instant::now(),
         };
@@ -248,9 +252,11 @@ impl Flows {
         true
     }
 
-    /// Closes the flows that guests opened before they left this host. Returns the number of TCP connections
-    /// among them, and the number of flows that stay because their handover may still succeed.
-    pub fn release(&self) -> (u64, u64) {
+    /// Closes the flows that guests opened before they left this host, and also the flows of outside
+    /// clients if the listeners were closed at `withdrawn_at`. Returns the number of TCP connections among
+    /// them, and the number of flows that stay because they may still move or finish.
+    pub fn release(&self, withdrawn_at: Option<Instant>) -> (u64, u64) {
+        let may_finish = withdrawn_at.is_some_and(|it| it.elapsed() < HANDOVER_TIMEOUT);
         let (fabric, mut reset, mut moving) = (self.datapath.fabric(), 0, 0);
         for (&(kind, network, address), guest) in self.lock().iter_mut() {
             if matches!(fabric.route_to(network, address), Some((FrameRoute::NicSocket { .. }, _)))
@@ -260,9 +266,10 @@ impl Flows {
             let is_recent =
                 guest.moved_at.get_or_insert_with(Instant::now).elapsed() < HANDOVER_TIMEOUT;
             guest.flows.retain(|_, flow| {
-                let is_moving = flow.is_movable && is_recent;
+                let is_incoming = flow.is_relayed && !flow.is_outgoing && withdrawn_at.is_some();
+                let is_moving = flow.is_movable && is_recent || is_incoming && may_finish;
                 moving += u64::from(is_moving);
-                if is_moving || !flow.is_outgoing {
+                if is_moving || !(flow.is_outgoing || is_incoming) {
                     return true;
                 }
                 reset += u64::from(kind == FlowProtocol::Tcp);
@@ -349,6 +356,11 @@ impl FlowHandle {
     /// Records that the flow is offered to its guest's new host after a migration.
     pub fn mark_movable(&self) {
         self.flows.with_entry(&self.flow, |entry| entry.is_movable = true);
+    }
+
+    /// Records that the flow's other end is a socket of this host.
+    pub fn mark_relayed(&self) {
+        self.flows.with_entry(&self.flow, |entry| entry.is_relayed = true);
     }
 
     /// Records that the guest has opened the flow.

@@ -172,9 +172,14 @@ impl Gateway {
         self.published.follow(fabric);
     }
 
-    /// See [`Flows::release`].
+    /// Stops serving published ports on a drained host, and closes its flows. See [`Flows::release`].
     pub fn release(&self) -> (u64, u64) {
-        self.flows.release()
+        self.flows.release(self.published.withdraw())
+    }
+
+    /// Serves published ports again after [`Gateway::release`].
+    pub fn resume(&self) {
+        self.published.resume(&self.flows.datapath().fabric());
     }
 
     fn update_view(&self, fabric: &Fabric) {

@@ -9,6 +9,7 @@
 //! - A port that cannot be bound is retried every second. If several hosts share a machine, one
 //!   serves the port and another takes over when it stops.
 //! - A service's listener stays open while its backends change.
+//! - A drained host listens on no port, so that load balancers send their clients to other hosts.
 //! - Ports that the host itself needs are never bound, because their service could not get them
 //!   back after a restart.
 
@@ -31,13 +32,13 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::io::Interest;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::coop::consume_budget;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 /// Delay before retrying a failed bind, accept or read.
 const RETRY: Duration = Duration::from_secs(1);
@@ -57,6 +58,8 @@ pub struct PublishOptions {
     /// Ports reserved for the host and never published, in addition to the ports that the node
     /// reports.
     pub own_ports: BTreeSet<u16>,
+    /// Whether the host keeps its listeners and their connections when it is drained.
+    pub serves_when_drained: bool,
 }
 
 /// This host's listeners for published ports. A listener stops when its entry is removed.
@@ -66,6 +69,7 @@ pub struct Published {
     workers: Arc<Workers>,
     options: Arc<PublishOptions>,
     served: Mutex<BTreeMap<HostPort, watch::Sender<Destination>>>,
+    withdrawn_at: Mutex<Option<Instant>>,
 }
 
 /// The receiver of a published port's connections.
@@ -82,12 +86,40 @@ impl Published {
         workers: Arc<Workers>,
         options: PublishOptions,
     ) -> Published {
-        Published { flows, balancer, workers, options: Arc::new(options), served: Mutex::default() }
+        let (options, served, withdrawn_at) =
+            (Arc::new(options), Mutex::default(), Mutex::default());
+        Published { flows, balancer, workers, options, served, withdrawn_at }
+    }
+
+    /// Closes the listeners of a drained host. Returns the time since which they are closed, or
+    /// `None` if the host keeps serving.
+    pub fn withdraw(&self) -> Option<Instant> {
+        if self.options.serves_when_drained {
+            return None;
+        }
+        let since = *self.withdrawn_at().get_or_insert_with(Instant::now);
+        self.served.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        Some(since)
+    }
+
+    /// Opens the listeners again after a drain.
+    pub fn resume(&self, fabric: &Fabric) {
+        let was_withdrawn = self.withdrawn_at().take().is_some();
+        if was_withdrawn {
+            self.follow(fabric);
+        }
+    }
+
+    fn withdrawn_at(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.withdrawn_at.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Starts and stops listeners to match the published ports in the state. Open connections are
     /// unaffected.
     pub fn follow(&self, fabric: &Fabric) {
+        if self.withdrawn_at().is_some() {
+            return;
+        }
         let guests = fabric.state().directory.ports.iter();
         let guests = guests.filter(|(_, target)| !target.alone || fabric.is_own(&target.at));
         let guests = guests.map(|(port, target)| (*port, Destination::Guest(target.clone())));

@@ -134,6 +134,7 @@ pub async fn relay_to_host_socket(mut connection: Connection, mut stream: TcpStr
     // An error here means that the peer is gone, which the next read reports too.
     let _gone = stream.set_nodelay(true);
     let _gone = enable_keepalive(&stream);
+    connection.handle.mark_relayed();
     if connection.relay(&mut stream).await.is_err() {
         let _gone = stream.set_zero_linger();
     }

@@ -63,7 +63,7 @@ async fn exchange(
     let frontends = Arc::make_mut(&mut state.services).frontends.values_mut();
     frontends.for_each(|frontend| frontend.ports.push((port, 80)));
     // Only the guest uses the port, so the host must not listen on it.
-    let publishing = PublishOptions { own_ports: [PORT.port()].into(), namespace: None };
+    let publishing = PublishOptions { own_ports: [PORT.port()].into(), ..Default::default() };
     let (gateway, packets) = gateway_with_options(state, host(1), publishing, Limits::default());
     let mut guest = Guest::new(Arc::clone(&gateway), packets);
     guest.device.loses = loses;

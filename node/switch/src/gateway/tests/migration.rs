@@ -44,12 +44,18 @@ impl Driver for MockDriver {
 
 impl Host {
     pub async fn start(packets: UnboundedSender<(NetworkId, Ipv4Addr, Vec<u8>)>) -> Host {
+        Host::with(packets, PublishOptions::default()).await
+    }
+
+    async fn with(
+        packets: UnboundedSender<(NetworkId, Ipv4Addr, Vec<u8>)>,
+        publishing: PublishOptions,
+    ) -> Host {
         let directory = tempfile::tempdir().unwrap();
         let tunnel = Tunnel::open(([127, 0, 0, 1], 0).into(), directory.path()).await.unwrap();
         let empty = Fabric::new(Arc::default(), None);
         let datapath = Arc::new(Datapath::new(empty, Some(Arc::clone(&tunnel))));
         datapath.set_drivers(vec![Arc::new(MockDriver(packets))]);
-        let publishing = PublishOptions::default();
         let gateway = Gateway::with(
             Arc::clone(&datapath),
             DnsServer::new(),
@@ -80,8 +86,12 @@ struct Cell {
 
 impl Cell {
     async fn start() -> Cell {
+        Cell::with(PublishOptions::default()).await
+    }
+
+    async fn with(publishing: PublishOptions) -> Cell {
         let (sender, packets) = mpsc::unbounded_channel();
-        let hosts = [Host::start(sender.clone()).await, Host::start(sender).await];
+        let hosts = [Host::with(sender.clone(), publishing).await, Host::start(sender).await];
         let guest = Guest::new(Arc::clone(&hosts[0].gateway), packets);
         let (_reserved, port) = super::ports::free_port();
         let cell = Cell { hosts, port, _reserved, guest };
@@ -166,9 +176,8 @@ async fn outbound_connection_survives_migration() {
     round_trip(&mut cell.guest, &mut peer, b"later on").await;
 }
 
-#[actix_rt::test]
-async fn published_port_connection_survives_migration() {
-    let mut cell = Cell::start().await;
+/// Connects an outside client to the guest through the first host's published port.
+async fn connect_from_outside(cell: &mut Cell) -> TcpStream {
     cell.guest.listen(80);
     let port = cell.port;
     let connecting = actix_rt::spawn(async move {
@@ -182,9 +191,41 @@ async fn published_port_connection_survives_migration() {
     cell.guest.until(|socket| socket.may_send().then_some(())).await;
     let mut client = connecting.await.unwrap();
     round_trip(&mut cell.guest, &mut client, b"at first").await;
+    client
+}
+
+#[actix_rt::test]
+async fn published_port_connection_survives_migration_and_a_drain_that_keeps_the_ports() {
+    let mut cell =
+        Cell::with(PublishOptions { serves_when_drained: true, ..Default::default() }).await;
+    let mut client = connect_from_outside(&mut cell).await;
     cell.migrate();
-    assert_eq!(cell.hosts[0].gateway.release(), (0, 0), "the host still serves the port");
+    assert_eq!(cell.hosts[0].gateway.release(), (0, 0));
     round_trip(&mut cell.guest, &mut client, b"later on").await;
+    TcpStream::connect((Ipv4Addr::LOCALHOST, cell.port)).await.unwrap();
+}
+
+#[actix_rt::test]
+async fn drained_host_closes_its_ports_and_resets_outside_clients_that_do_not_finish() {
+    let mut cell = Cell::start().await;
+    let mut client = connect_from_outside(&mut cell).await;
+    cell.migrate();
+    assert_eq!(cell.hosts[0].gateway.release(), (0, 1));
+    cell.place(1);
+    round_trip(&mut cell.guest, &mut client, b"later on").await;
+    let refused = TcpStream::connect((Ipv4Addr::LOCALHOST, cell.port)).await.unwrap_err();
+    assert_eq!(refused.kind(), std::io::ErrorKind::ConnectionRefused);
+
+    tokio::time::pause();
+    tokio::time::advance(crate::gateway::flows::HANDOVER_TIMEOUT).await;
+    tokio::time::resume();
+    assert_eq!([0, 0].map(|host| cell.hosts[host].gateway.release()), [(1, 0), (0, 0)]);
+    cell.guest.until(|socket| (socket.state() == State::Closed).then_some(())).await;
+    let error = timeout(WAIT_TIMEOUT, client.read_u8()).await.unwrap().unwrap_err();
+    assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset);
+
+    cell.hosts[0].gateway.resume();
+    connect_from_outside(&mut cell).await;
 }
 
 #[actix_rt::test]
