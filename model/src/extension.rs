@@ -10,7 +10,8 @@ use crate::cell_balancing::CellBalancing;
 use crate::container::disk_limits::DiskLimits;
 use crate::feature_level::FeatureLevel;
 use crate::ids::{
-    ClusterId, ContainerId, DatastoreId, EndpointId, HostId, NetworkId, RuleId, ServiceId, VolumeId,
+    ClusterId, ContainerId, DatastoreId, EndpointId, Epoch, HostId, NetworkId, RuleId, ServiceId,
+    VolumeId,
 };
 use crate::protection::{Admitted, KnownBackups};
 use crate::recovery::Hold;
@@ -156,6 +157,8 @@ settings! {
     Accounts(Arc<Accounts>): SAFEGUARDS for [Record::Cell];
     /// The error of a job that found a backup damaged, until a backup or a verification succeeds.
     DamagedBackup(String): SAFEGUARDS for [Record::Volume(_)];
+    /// The process of this run of a task has exited, but its VM is still flushing its disks.
+    Flushing(Epoch): SAFEGUARDS for [Record::ContainerVm(_)];
 }
 
 impl Setting {
@@ -268,6 +271,10 @@ impl Extension {
 
     pub fn kept_deltas(&self) -> Option<&BTreeSet<ContainerId>> {
         value!(self, KeptDeltas).map(AsRef::as_ref)
+    }
+
+    pub(crate) fn flushing(&self) -> Option<Epoch> {
+        value!(self, Flushing).copied()
     }
 
     pub fn delta_history(&self) -> Option<&DeltaHistory> {

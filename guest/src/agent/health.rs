@@ -10,7 +10,7 @@ use crate::container::{Process, StartResult};
 use crate::health::HealthMonitor;
 use crate::source::{End, Poller};
 use berth_model::container::health::{CheckResult, Health, HealthCheck, HealthReport};
-use berth_model::guest::{ExitCause, GuestSpec, GuestToHost, ProcessSpec, Stdio};
+use berth_model::guest::{EARLY_EXIT_SINCE, ExitCause, GuestSpec, GuestToHost, ProcessSpec, Stdio};
 use std::time::Duration;
 
 /// Exec ID reserved for the health check. Nodes never allocate it.
@@ -164,13 +164,14 @@ impl Agent {
     /// Reports that a container whose process has exited is no longer healthy. The report is sent at
     /// once, because the flush that precedes `Exited` blocks the agent while a datastore stalls.
     pub(super) fn withdraw_health(&mut self) {
-        let Some(checks) = self.checks.take() else { return };
-        let last = checks.monitor.report();
-        if last.health == Health::Healthy {
-            let report = HealthReport { health: Health::Starting, ..last.clone() };
-            self.send_to_node(GuestToHost::Health(Box::new(report)));
-            self.flush_to_node();
-        }
+        let last = match self.checks.take().map(|it| it.monitor.report().clone()) {
+            Some(last) if last.health == Health::Healthy => last,
+            None if self.endpoint.protocol() >= Some(EARLY_EXIT_SINCE) => HealthReport::default(),
+            Some(_) | None => return,
+        };
+        let report = HealthReport { health: Health::Starting, ..last };
+        self.send_to_node(GuestToHost::Health(Box::new(report)));
+        self.flush_to_node();
     }
 
     pub(super) fn check_health(&mut self) -> bool {

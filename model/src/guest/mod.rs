@@ -87,6 +87,8 @@ pub const FILE_DISKS_SINCE: u16 = 10;
 pub const SECRETS_SINCE: u16 = 11;
 /// The first guest protocol version whose agents provide the Docker socket.
 pub const DOCKER_SOCKET_SINCE: u16 = 12;
+/// The first guest protocol version whose agents send `Health` when a process without a check exits.
+pub const EARLY_EXIT_SINCE: u16 = 12;
 
 /// Name of the virtio-serial port that carries the messages between the node and the guest agent.
 pub const AGENT_PORT: &str = "berth.agent";

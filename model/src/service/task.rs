@@ -42,7 +42,14 @@ impl ContainerVm {
         matches!(self.state, VmState::Running { stop: None, .. })
             && self.task().is_some_and(|task| task.phase == TaskPhase::Active)
             && !self.is_paused()
+            && !self.is_flushing()
             && (self.spec.health.is_none() || self.health == Some(Health::Healthy))
+    }
+
+    /// Whether this is a task without a health check whose process has exited, while its VM still runs.
+    pub fn is_flushing(&self) -> bool {
+        self.extension.flushing() == Some(self.epoch)
+            && matches!(self.state, VmState::Running { .. })
     }
 
     /// Whether the last run has ended, and berth will not start another by itself.

@@ -28,6 +28,8 @@ pub struct Reader {
     /// State shared by the run's attached clients. It signals the end of the run even if the run's
     /// exit file could not be written.
     readers: Readers,
+    /// Whether `readers` belongs to the run, and the client must get all output or an error.
+    is_attached: bool,
     /// The log is complete and will not grow.
     is_complete: bool,
     finished: bool,
@@ -41,7 +43,8 @@ impl Reader {
         epoch: Epoch,
         from: OutputFrom,
     ) -> Result<Reader, OutputError> {
-        Reader::attach(directory, epoch, from, &Readers::default()).await
+        let reader = Reader::attach(directory, epoch, from, &Readers::default()).await?;
+        Ok(Reader { is_attached: false, ..reader })
     }
 
     /// Like [`Reader::open`], but registers with `readers`, so that trimming waits for this reader.
@@ -67,7 +70,7 @@ impl Reader {
         read_position.advance_to(offset);
         let mut reader = Reader::starting_at(directory, epoch, file, offset, Some(watch));
         (reader.read_position, reader.readers) = (Some(read_position), readers.clone());
-        Ok(reader)
+        Ok(Reader { is_attached: true, ..reader })
     }
 
     /// Resumes at a record boundary that an earlier reader reached, and reads until the run ends.
@@ -110,6 +113,7 @@ impl Reader {
             watch,
             read_position: None,
             readers: Readers::default(),
+            is_attached: false,
             is_complete: false,
             finished: false,
         }
@@ -135,7 +139,15 @@ impl Reader {
                         None => self.finished = true,
                     }
                 }
-                Ok(None) if self.is_complete => self.finished = true,
+                Ok(None) if self.is_complete => {
+                    self.finished = true;
+                    if self.is_attached && self.readers.is_truncated() {
+                        let source = io::Error::other(
+                            "the end of the output was not stored; check whether the datastore is full or missing",
+                        );
+                        return Some(Err(OutputError::Io { path: self.path.clone(), source }));
+                    }
+                }
                 Ok(None) => {
                     if let Err(source) = self.read_or_wait().await {
                         self.finished = true;
@@ -222,15 +234,16 @@ impl Reader {
     }
 
     /// Returns whether the run is known to have ended, its exit file exists, or the container VM
-    /// was removed.
+    /// was removed. The directory is also missing while its datastore is, so an attached reader ignores that.
     async fn has_run_ended(&self) -> io::Result<bool> {
         if self.readers.has_ended() {
             return Ok(true);
         }
-        let (directory, epoch) = (self.directory.clone(), self.epoch);
+        let (directory, epoch, is_attached) =
+            (self.directory.clone(), self.epoch, self.is_attached);
         blocking(move || {
             let ended = crate::output::exit_path(&directory, epoch).try_exists()?;
-            Ok(ended || !directory.try_exists()?)
+            Ok(ended || !is_attached && !directory.try_exists()?)
         })
         .await
     }

@@ -19,6 +19,7 @@ pub struct Readers(Arc<ReaderTable>);
 struct ReaderTable {
     attached: Mutex<Vec<AttachedReader>>,
     ended: AtomicBool,
+    is_truncated: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -60,6 +61,15 @@ impl Readers {
     /// Marks the run as ended: the log will not grow any further.
     pub fn end(&self) {
         self.0.ended.store(true, Ordering::Release);
+    }
+
+    /// Records that the run ends before the rest of its output has reached the log.
+    pub(crate) fn mark_truncated(&self) {
+        self.0.is_truncated.store(true, Ordering::Release);
+    }
+
+    pub(super) fn is_truncated(&self) -> bool {
+        self.0.is_truncated.load(Ordering::Acquire)
     }
 
     pub fn has_ended(&self) -> bool {

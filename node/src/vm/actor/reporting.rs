@@ -4,6 +4,7 @@ use super::VmActor;
 use crate::vm::lifecycle::{self, LifecycleEvent, LifecycleState, RunOutcome, TaskEvent};
 use crate::vm::records::{self, RecordedExit, off_thread};
 use actix::prelude::*;
+use berth_model::service::TASK_ID_LABEL;
 use berth_model::{Fact, Health, HealthReport, Timestamp};
 use std::io;
 use std::time::Duration;
@@ -35,13 +36,18 @@ impl VmActor {
         // Do not sync the exit record of an auto-removed container, because it is never needed
         // after a power loss.
         let durable = !self.settings.order.spec.auto_remove;
+        let readers = self.readers.clone();
         self.spawn_event(context, async move {
-            let container = exit.container;
+            let (container, mut is_stored) = (exit.container, false);
             let record = move || records::record_exit(&directory, &exit, durable);
             // Readers take the exit file as the end of the log.
             let store = async {
-                if let Err(error) = buffer.flush().await {
-                    tracing::warn!(%container, %error, "cannot store the end of a run's output; will retry");
+                match buffer.flush().await {
+                    Ok(()) => is_stored = true,
+                    Err(error) => {
+                        readers.mark_truncated();
+                        tracing::warn!(%container, %error, "cannot store the end of a run's output; will retry");
+                    }
                 }
                 off_thread(record).await
             };
@@ -50,6 +56,9 @@ impl VmActor {
                 // container's process exited by itself, a later node process can still find the
                 // exit in the container's log.
                 tracing::error!(%container, %error, "cannot record a run's exit status");
+            }
+            if !is_stored {
+                readers.mark_truncated();
             }
             LifecycleEvent::Chore(TaskEvent::Recorded)
         });
@@ -81,8 +90,14 @@ impl VmActor {
     /// Stores a health check result on this node, and reports a fact only if the health status
     /// changed.
     pub(super) fn report_health(&mut self, report: HealthReport, context: &mut Context<Self>) {
+        let spec = &self.settings.order.spec;
+        let is_unchecked = spec.health.is_none();
+        if is_unchecked && !spec.labels.contains_key(TASK_ID_LABEL) {
+            return;
+        }
         // The guest reports this change only when the process has exited.
-        if report.health == Health::Starting && self.reported_health == Some(Health::Healthy) {
+        let was_ready = is_unchecked || self.reported_health == Some(Health::Healthy);
+        if report.health == Health::Starting && was_ready {
             context.run_later(EXIT_WAIT, |actor, context| actor.publish_health(report, context));
         } else {
             self.publish_health(report, context);

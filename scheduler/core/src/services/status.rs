@@ -143,6 +143,9 @@ pub fn task_problem(fleet: &Fleet, vm: &ContainerVm) -> Option<String> {
         VmState::Running { .. } | VmState::Exited { .. } if is_unhealthy => {
             Some("its health check failed".to_owned())
         }
+        VmState::Running { .. } if vm.is_flushing() => {
+            Some("it has exited, and waits for its storage".to_owned())
+        }
         VmState::Running { .. } if vm.is_paused() => Some("it is paused".to_owned()),
         VmState::Exited { exit, .. } if !exit.error.is_empty() => Some(exit.error.clone()),
         VmState::Exited { exit, .. } if exit.oom_killed => Some("it ran out of memory".to_owned()),

@@ -8,6 +8,7 @@ use crate::fleet::{ApplyContext, Fleet};
 use berth_model::availability::{Finding, HaPolicy, Proof};
 use berth_model::change::{Answer, Change};
 use berth_model::container::{Exit, FinishedRun};
+use berth_model::extension::Setting;
 use berth_model::report::Fact;
 use berth_model::self_check::{CLOCK_LABEL, CLOCK_TOLERANCE_MS};
 use berth_model::{
@@ -130,8 +131,14 @@ impl Fleet {
     ) -> bool {
         let Some(vm) = self.container(id).filter(|vm| vm.epoch == epoch) else { return false };
         let runs = matches!(&vm.state, VmState::Running { host: on, .. } if *on == host);
-        if !runs || vm.health == Some(health) {
+        if !runs || vm.health == Some(health) || vm.is_flushing() {
             return false;
+        }
+        // Without a health check, a node reports only that the process has exited.
+        let has_exited = vm.spec.health.is_none() && health == Health::Starting;
+        if has_exited && self.feature_level >= FeatureLevel::SAFEGUARDS {
+            self.change_container(at, id, |vm| vm.extension.set(Setting::Flushing(epoch)));
+            return true;
         }
         let is_to_restart = health == Health::Unhealthy
             && self.feature_level >= FeatureLevel::AVAILABILITY

@@ -58,8 +58,8 @@ pub fn add_tasks(template: &Template, tasks: Vec<NewTask>) -> ServiceStep {
     ServiceStep::Add(Box::new(NewTasks { template: template.id, spec, extension, tasks }))
 }
 
-/// A task of a [`template`]. It has a health check, and one CPU unless the label `cpus` sets
-/// another number.
+/// A task of a [`template`]. It has a health check unless it has the label `unchecked`, and one CPU
+/// unless the label `cpus` sets another number.
 pub fn task_spec(template: &Template) -> ContainerSpec {
     let nics = template.networks.iter().map(|it| nic(it.network.as_bytes()[0])).collect();
     let labels = labels(&template.request);
@@ -73,6 +73,7 @@ pub fn task_spec(template: &Template) -> ContainerSpec {
         start_interval_ms: 1000,
         retries: 1,
     }));
+    let health = health.filter(|_| !labels.contains_key("unchecked"));
     ContainerSpec { demand, labels, health, ..attached(nics, Vec::new()) }
 }
 

@@ -4,7 +4,7 @@ use super::*;
 use crate::assignment::run_order;
 use berth_model::availability::{Proof, ShutdownPolicy};
 use berth_model::service::{RestartCondition, TaskRestart};
-use berth_model::{Fact, FoundVm, Health, HostFacts, Incarnation};
+use berth_model::{Fact, FoundVm, Health, HostFacts, Incarnation, VmState};
 
 fn restarting(labels: &str, restart: TaskRestart) -> ServiceSpec {
     service_spec(1, Template { restart, ..template(1, labels) })
@@ -88,6 +88,25 @@ fn unhealthy_stopped_and_removed_tasks_are_replaced() {
     driver.assert_converged();
     assert!(driver.active().iter().all(|id| !tasks.contains(id)));
     assert_eq!(driver.tasks(TaskPhase::Failed), [tasks[0]]);
+}
+
+#[test]
+fn unchecked_task_whose_exit_waits_for_storage_is_not_ready_and_keeps_its_vm() {
+    let mut driver = Driver::new(2).deploy(service_spec(2, template(1, "unchecked=1")));
+    let container = driver.active()[0];
+    let (epoch, host) = (driver.vm(container).epoch, driver.host_of(container));
+    let facts = vec![Fact::VmChecked { container, epoch, health: Health::Starting }];
+    assert_eq!(driver.status().ready, 2);
+    driver.cell.apply(CommandBody::Observe { host, facts }).unwrap();
+    driver.settle();
+    let vm = driver.vm(container);
+    assert!(matches!(vm.state, VmState::Running { stop: None, .. }) && vm.health.is_none());
+    let problem = crate::services::task_problem(&driver.cell.fleet, vm);
+    assert_eq!(problem.unwrap(), "it has exited, and waits for its storage");
+    assert_eq!(driver.status().ready, 1);
+    driver.exit(container, 1);
+    driver.settle();
+    assert_eq!(driver.status().ready, 2);
 }
 
 #[test]

@@ -265,3 +265,8 @@ fn encodings_for_damaged_backups_and_unlisted_images_are_stable() {
     expect!["2701610e1001010101010101010101010101010101"]
         .assert_eq(&hex(&encode(&(Setting::DamagedBackup("a".to_owned()), problem))));
 }
+
+#[test]
+fn encoding_of_a_flushing_task_is_stable() {
+    expect!["2807"].assert_eq(&hex(&encode(&Setting::Flushing(berth_model::Epoch(7)))));
+}
