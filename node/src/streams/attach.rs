@@ -12,7 +12,7 @@
 use super::logs::as_output;
 use super::{StreamContext, StreamEnd, close, locate, moved, refuse, send};
 use crate::agent::Located;
-use crate::output::Reader;
+use crate::output::{Reader, Readers};
 use crate::vm::VmHandle;
 use berth_model::guest::STDIN_DATA_MAX;
 use berth_model::stream::{DATA_MAX, FromNode, OutputFrom, StreamRefusal, ToNode};
@@ -21,6 +21,10 @@ use berth_node_base::error_chain::with_causes;
 use berth_wire::link::{Link, LinkReceiver, LinkSender};
 use berth_wire::presence::unless_gone;
 use bytes::Bytes;
+use std::time::Duration;
+
+/// After a run's end, a read of its log may block for this long, or at most twice as long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub async fn serve(
     link: Link,
@@ -38,7 +42,8 @@ pub async fn serve(
         Ok(input) => input,
         Err(refusal) => return refuse(link, refusal).await,
     };
-    let opened = Reader::attach(&located.directory, epoch, from, &located.readers()).await;
+    let readers = located.readers();
+    let opened = Reader::attach(&located.directory, epoch, from, &readers).await;
     let reader = match opened {
         Ok(reader) => reader,
         Err(error) => return refuse(link, StreamRefusal::Other(with_causes(&error))).await,
@@ -47,7 +52,7 @@ pub async fn serve(
     let run = located.run.as_ref();
     let output = async {
         send(&mut sender, &FromNode::Accepted).await?;
-        pump_output(&mut sender, reader, run).await
+        pump_output(&mut sender, reader, &readers, run).await
     };
     // `pump_output` and `pump_input` both return `Ok` only if the run has migrated.
     let end = match tokio::try_join!(output, pump_input(&mut receiver, run, input.as_ref())) {
@@ -85,16 +90,37 @@ fn input(
 async fn pump_output(
     sender: &mut LinkSender,
     mut reader: Reader,
+    readers: &Readers,
     run: Option<&VmHandle>,
 ) -> Result<FromNode, StreamEnd> {
     loop {
         let chunk = tokio::select! {
             biased;
             to = moved(run) => return Ok(FromNode::Moved { to, offset: reader.offset() }),
-            chunk = reader.next() => chunk.ok_or(StreamEnd::End)?,
+            chunk = unless_stalled(reader.next(), readers) => chunk?.ok_or(StreamEnd::End)?,
         };
         let chunk = chunk.map_err(|error| StreamEnd::Failed(with_causes(&error)))?;
         send(sender, &as_output(chunk)).await?;
+    }
+}
+
+/// Waits for a read of the log, but fails if it still blocks [`STALL_TIMEOUT`] after the run's end.
+async fn unless_stalled<T>(
+    read: impl Future<Output = T>,
+    readers: &Readers,
+) -> Result<T, StreamEnd> {
+    let mut read = std::pin::pin!(read);
+    loop {
+        let has_ended = readers.has_ended();
+        match tokio::time::timeout(STALL_TIMEOUT, &mut read).await {
+            Ok(result) => return Ok(result),
+            Err(_) if has_ended => {
+                let text =
+                    "the container has stopped, but the datastore with its output does not respond";
+                return Err(StreamEnd::Failed(text.into()));
+            }
+            Err(_) => {}
+        }
     }
 }
 
@@ -186,5 +212,20 @@ async fn close_stdin(run: &VmHandle) {
     let closing = unless_gone(run.close_stdin(), std::future::ready(()));
     if let Some(Err(error)) = closing.await {
         tracing::debug!(error = with_causes(&error), "cannot close stdin");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn blocked_read_fails_only_after_the_run_has_ended() {
+        let readers = Readers::default();
+        let mut read = std::pin::pin!(unless_stalled(std::future::pending::<()>(), &readers));
+        assert!(tokio::time::timeout(10 * STALL_TIMEOUT, &mut read).await.is_err());
+        readers.end();
+        let result = tokio::time::timeout(3 * STALL_TIMEOUT, read).await;
+        assert!(matches!(result, Ok(Err(StreamEnd::Failed(_)))));
     }
 }

@@ -75,7 +75,8 @@ pub enum VmError {
     #[error("guest cannot freeze the volume's file system")]
     NotFrozen,
     #[error(
-        "guest did not flush the volume within a minute; try again when the container writes less"
+        "guest did not flush the volume within a minute; check that its datastores have space \
+         and respond, or try again when the container writes less"
     )]
     StillWrites,
 }

@@ -132,6 +132,15 @@ async fn start_and_wait(
         }
         Ok(Ok(StartOutcome::Removed)) => Err(OperationError::no_such_container(name)),
         Ok(Err(error)) => Err(error),
+        // The client waits for the removal, and must not find that the command has run after all.
+        Err(_) if vm.spec.auto_remove => {
+            let text = format!(
+                "the container has not started after {} seconds; `berth status` may have the reason",
+                deadline.as_secs()
+            );
+            let refusal = OperationError::new(ErrorKind::TimedOut, text);
+            Err(start_error(refusal, cancel_start(context, target).await))
+        }
         Err(_) => Err(OperationError::new(
             ErrorKind::TimedOut,
             format!(

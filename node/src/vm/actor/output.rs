@@ -245,6 +245,7 @@ impl VmActor {
     pub(super) fn await_log(&self) -> impl Future<Output = bool> + use<> {
         let (log, status, buffer) = (self.plan.log.clone(), self.exited, self.buffer.clone());
         let deadline = Instant::now() + self.hypervisor.deadlines().end;
+        let readers = self.readers.clone();
         async move {
             let Some(status) = status else { return true };
             loop {
@@ -257,6 +258,7 @@ impl VmActor {
                     return true;
                 }
                 if Instant::now() >= deadline {
+                    readers.mark_truncated();
                     return false;
                 }
                 tokio::time::sleep(LOG_RETRY).await;

@@ -116,9 +116,14 @@ async fn output_of_a_run_that_ends_without_its_datastore_is_stored_when_that_ret
     let mut fixture = Fixture::new("sleep 5; print late; exit 0");
     let (handle, datastore) = (fixture.start(), fixture.root.path().join("datastore"));
     fixture.started().await;
+    let (directory, from) = (fixture.settings().directory, OutputFrom::Start);
+    let mut reader = Reader::attach(&directory, Epoch(1), from, handle.readers()).await.unwrap();
     let away = datastore.with_extension("away");
     std::fs::rename(&datastore, &away).unwrap();
-    assert_eq!(fixture.exited().await.code, 0);
+    let (attached, exit) = tokio::join!(reader.next(), fixture.exited());
+    assert_eq!(exit.code, 0);
+    let error = attached.expect("an attached client gets an error").unwrap_err().to_string();
+    assert!(error.contains("the end of the output was not stored"), "{error}");
     tokio::time::sleep(TIMEOUT).await;
     assert!(fixture.settings().run_directory.exists());
     std::fs::rename(&away, &datastore).unwrap();
