@@ -2,14 +2,16 @@
 //!
 //! Guarantees: it is presented only to a client that asks for one of its DNS names, and never to a client that
 //! names the cell's CA. A wildcard takes no name from the process's own certificate. A certificate that works is not
-//! replaced by files that are unreadable, are not valid now, or lack one of its names.
+//! replaced by files that are unreadable, are not valid now, lack one of its names, or lose the trust of this machine.
 
 use super::own_certificate::OwnCertificate;
+use super::trust::MACHINE;
 use super::{Tls, TlsError, read_certificates};
 use crate::pki::names_in;
-use rustls::DistinguishedName;
-use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::client::verify_server_cert_signed_by_trust_anchor;
+use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
+use rustls::{DistinguishedName, RootCertStore};
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{PrivateKeyDer, UnixTime};
 use std::net::IpAddr;
@@ -88,6 +90,15 @@ impl Tls {
         certificate: &Path,
         key: &Path,
     ) -> Result<bool, TlsError> {
+        self.load_public_trusting(certificate, key, &MACHINE)
+    }
+
+    pub(super) fn load_public_trusting(
+        &self,
+        certificate: &Path,
+        key: &Path,
+        roots: &RootCertStore,
+    ) -> Result<bool, TlsError> {
         let loaded = self.read_public(certificate, key);
         let mut state = self
             .inner
@@ -101,9 +112,14 @@ impl Tls {
             let old = state.current.as_ref().filter(|it| it.is_valid_at(now));
             let reason = old.and_then(|old| match old.names.iter().find(|it| !new.covers(it)) {
                 _ if !new.is_valid_at(now) => Some("is not valid now".to_owned()),
-                name => {
-                    Some(format!("lacks the name {} (a restart of the scheduler drops it)", name?))
+                Some(name) => {
+                    Some(format!("lacks the name {name} (a restart of the scheduler drops it)"))
                 }
+                None => (!self.is_trusted(&new, roots) && self.is_trusted(old, roots)).then(|| {
+                    "does not lead to a CA that this machine trusts; add its intermediate \
+                     certificates, or restart the scheduler to use it anyway"
+                        .to_owned()
+                }),
             });
             reason.map_or(Ok(new), |reason| {
                 Err(TlsError::Public { path: certificate.to_owned(), reason })
@@ -114,6 +130,15 @@ impl Tls {
         let is_changed = state.current.as_ref().is_none_or(|old| old.key.cert != new.key.cert);
         state.current = Some(new);
         Ok(is_changed)
+    }
+
+    fn is_trusted(&self, public: &PublicCertificate, roots: &RootCertStore) -> bool {
+        let (chain, now) = (&public.key.cert, UnixTime::now());
+        let algorithms = self.inner.material.provider.signature_verification_algorithms.all;
+        let verify = |it| {
+            verify_server_cert_signed_by_trust_anchor(&it, roots, &chain[1..], now, algorithms)
+        };
+        ParsedCertificate::try_from(&chain[0]).and_then(verify).is_ok()
     }
 
     /// Whether a client that trusts only public CAs gets the public certificate under this name.

@@ -414,3 +414,23 @@ async fn public_certificate_serves_its_names_but_not_the_clients_of_the_cells_ca
     assert!(server.load_public_certificate(&certificate, &key).unwrap());
     assert_eq!(server.public_certificate_problem(end_ms / 2), None);
 }
+
+#[tokio::test]
+async fn trusted_public_certificate_is_not_replaced_by_an_untrusted_one() {
+    let pki = pki("cell-1");
+    let identity = Identity::new("cell-1", Role::Scheduler, "1");
+    let files = pki.authority.issue_files(&identity, &[], pki.dir.path(), "own").unwrap();
+    let (server, mut roots) = (Tls::load(&files).unwrap(), rustls::RootCertStore::empty());
+    let (certificate, key, pem) = public_files(&pki, 2020, &["a.example"]);
+    roots.add_parsable_certificates(read_certificates(&certificate).unwrap());
+    assert!(server.load_public_trusting(&certificate, &key, &roots).unwrap());
+
+    public_files(&pki, 2020, &["a.example"]);
+    assert!(server.load_public_trusting(&certificate, &key, &roots).is_err());
+    let problem = server.public_certificate_problem(2_000_000_000_000).unwrap();
+    assert!(problem.contains("does not lead to a CA that this machine trusts"), "{problem}");
+    assert!(accepts(&Trust::by_name(&[Some(&pem)], None).unwrap(), "a.example", &server).await);
+
+    roots.add_parsable_certificates(read_certificates(&certificate).unwrap());
+    assert!(server.load_public_trusting(&certificate, &key, &roots).unwrap());
+}

@@ -18,6 +18,13 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock};
 use tokio::sync::watch;
 
+/// The CAs that this machine trusts.
+pub(super) static MACHINE: LazyLock<RootCertStore> = LazyLock::new(|| {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    roots
+});
+
 /// The CAs that a client trusts.
 #[derive(Clone, Debug)]
 pub struct Trust {
@@ -48,11 +55,6 @@ impl Trust {
         authorities: &[Option<&str>],
         own: Option<(&str, &str)>,
     ) -> Result<Self, TlsError> {
-        static MACHINE: LazyLock<RootCertStore> = LazyLock::new(|| {
-            let mut roots = RootCertStore::empty();
-            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-            roots
-        });
         let parse = |pem: &str| {
             let all = CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>();
             all.ok().filter(|it| !it.is_empty()).ok_or(TlsError::NotPem)
