@@ -3,17 +3,19 @@
 //!
 //! The cell starts with the previous release, which `xtask/src/release.rs` builds.
 
+use std::net::TcpStream;
 use std::time::Duration;
 
 use berth_client::view::{CellView, HostView};
 use berth_model::FeatureLevel;
 use berth_tests::cell::{Cell, fetch};
+use berth_tests::claims::{Claims, claim};
 use berth_tests::install::refused;
 use berth_tests::load::{Caller, Load};
 use berth_tests::machines::{Machines, NAS, join_commands};
 use berth_tests::namespaces::ran_as_root;
 use berth_tests::schedulers::{HOST, NODE_METRICS, READY_TIMEOUT, REPLICAS, Schedulers};
-use berth_tests::{from_environment, wait};
+use berth_tests::{from_environment, shell, wait};
 
 const CLIENTS: usize = 2;
 /// Number of client writes that must be accepted between two steps of the upgrade.
@@ -22,6 +24,10 @@ const WRITES_PER_STEP: usize = 20;
 /// machine may be busy. A longer outage must not exceed the outage after the leader's death. Hosts
 /// are not yet marked unresponsive after this time.
 const PAUSE_TOLERATED: Duration = Duration::from_secs(5);
+
+/// Succeeds if all three schedulers and hosts are up.
+const IS_WHOLE: &str =
+    r"status=$(berth status || true); echo $status; [[ $status =~ 3\ of\ 3\ up.*3\ connected ]]";
 
 fn cell(caller: &Caller) -> Result<CellView, String> {
     match caller.request(|api| async move { api.cell().await }) {
@@ -148,11 +154,10 @@ fn cell_installed_by_previous_release_outlives_its_first_machine_after_ca_share(
     cell.ok(1, "berth context create --user bob --file $COMMON/bob.tar");
     cell.ok(3, "docker context import bob $COMMON/bob.tar");
 
-    let is_whole = r"status=$(berth status || true); echo $status; [[ $status =~ 3\ of\ 3\ up.*3\ connected ]]";
     for n in [3, 2, 1] {
         cell.ok(n, &format!("umount --lazy {new}"));
         cell.ok(n, "systemctl restart berth-{scheduler,keeper,switch,node}.service");
-        cell.until(1, is_whole);
+        cell.until(1, IS_WHOLE);
     }
     cell.until(1, "berth get risks | grep ca-key");
     cell.ok(1, "berth ca share --dns-name berth.example");
@@ -170,5 +175,98 @@ fn cell_installed_by_previous_release_outlives_its_first_machine_after_ca_share(
     cell.boot(1);
     cell.mount_nas(1);
     cell.ok(1, &format!("{}; {} {shared}", joins[1], joins[2]));
-    cell.until(1, is_whole);
+    cell.until(1, IS_WHOLE);
+}
+
+/// The published ports of a service and of a container. Each serves a shell, and has a volume at /data.
+const PORTS: [u16; 2] = [8001, 8002];
+
+/// Runs a script in the container behind a published port of machine `n`.
+fn ask(cell: &Machines, n: usize, port: u16, script: &str) -> String {
+    let (namespace, address) = (&cell.network.handles()[n - 1], cell.network.address(n - 1));
+    shell::ask_over(|| namespace.within(|| TcpStream::connect((address, port))), script)
+}
+
+/// Installs the previous release with real guests, and starts the workloads of [`PORTS`].
+fn previous_cell_with_workloads() -> Machines {
+    let (old, new) = (from_environment("BERTH_PREVIOUS"), from_environment("BERTH_BIN"));
+    let (cell, assets) = (Machines::create("iv", 67, 3), from_environment("BERTH_PREVIOUS_ASSETS"));
+    for n in 1..=3 {
+        cell.mount_nas(n);
+        cell.ok(n, &format!("mount --bind {old} {new}; ln -s {assets} /var/lib/assets"));
+    }
+    let host = format!(
+        "--datastore shared={NAS} --set hypervisor=qemu --set accelerator=tcg --set clones.enabled=false \
+         --set assets_directory=/var/lib/assets --set allow_unconfined=true"
+    );
+    let joins = join_commands(&cell.ok(1, &format!("berth init {host}")));
+    for n in [2, 3] {
+        cell.ok(n, &format!("{} {host}; {}", joins[0], joins[n - 1]));
+    }
+    let docker = |line: &str| cell.ok(1, &format!("docker -c berth {line}"));
+    docker(&format!("load -i {}", Cell::image_archive("busybox").display()));
+    docker("swarm init");
+    docker("secret create token - <<< abc");
+    let shell = format!("busybox {}", shell::COMMAND.join(" "));
+    let [first, second] = PORTS.map(|it| format!("-p {it}:{}", shell::PORT));
+    docker(&format!(
+        "service create -d --name store {first} --mount src=store,dst=/data --secret token \
+         --no-resolve-image --stop-grace-period 1s --update-monitor 1s {shell}"
+    ));
+    docker(&format!("run -d --pull=never --name db --restart always {second} -v db:/data {shell}"));
+    cell
+}
+
+#[test]
+fn services_and_volumes_of_previous_release_keep_running_through_a_rolling_upgrade() {
+    if ran_as_root() {
+        return;
+    }
+    let _claims = Claims::begin();
+    let cell = previous_cell_with_workloads();
+    let boots = || PORTS.map(|it| ask(&cell, 1, it, "cat /proc/sys/kernel/random/boot_id"));
+    let mut written = Vec::new();
+    let mut write_through_every_host = |step: &str| {
+        for n in (1..=3).filter(|n| cell.is_on(*n)) {
+            let name = format!("{:02}-{step}-{n}", written.len());
+            written.push(name.clone());
+            for port in PORTS {
+                let script = format!("echo {name} > /data/{name}; sync; cat /data/[0-9]*");
+                assert_eq!(ask(&cell, n, port, &script), written.join("\n"), "port {port}");
+            }
+        }
+    };
+    write_through_every_host("old");
+    let before = boots();
+
+    claim("the guests run on, and every host serves them, while the machines are upgraded in turn");
+    let (new, assets) = (from_environment("BERTH_BIN"), from_environment("BERTH_ASSETS"));
+    for n in [3, 2, 1] {
+        cell.ok(n, &format!("umount --lazy {new}; ln -sfT {assets} /var/lib/assets"));
+        cell.ok(n, "systemctl restart berth-{scheduler,keeper,switch,node}.service");
+        cell.until(1, IS_WHOLE);
+        write_through_every_host("mixed");
+    }
+    cell.until(
+        1,
+        &format!("berth cell show -o json | grep 'feature_level.: {}'", FeatureLevel::NEWEST.0),
+    );
+    cell.until(1, "berth status");
+
+    claim("a guest of the previous release migrates live, and its volume has a snapshot taken");
+    cell.ok(1, "berth migrate db; berth volume snapshot db");
+    write_through_every_host("moved");
+    assert_eq!(boots(), before);
+
+    claim("a prune spares the service's volume, and a new task gets it and the secret");
+    cell.ok(1, "docker -c berth service scale store=0; docker -c berth volume prune -af");
+    cell.ok(1, "docker -c berth service update -d --replicas 1 --env-add RELEASE=new store");
+    assert_eq!(ask(&cell, 1, PORTS[0], "echo $RELEASE $(cat /run/secrets/token)"), "new abc");
+    write_through_every_host("updated");
+
+    claim("the container fails over with its volume");
+    let host = cell.ok(1, "berth get container-vm db -o json");
+    let host: serde_json::Value = serde_json::from_str(&host).expect("JSON");
+    cell.cut_power((1..=3).find(|n| host["host"] == format!("h{n}")).expect("a host"));
+    write_through_every_host("failed-over");
 }

@@ -193,6 +193,13 @@ pub fn build_checkout(source: &Path, target: &Path) -> Result<PathBuf> {
     Ok(target.join("debug/berth"))
 }
 
+/// Builds the guest assets of another checkout with its own `xtask`, and returns their directory.
+pub fn build_checkout_assets(source: &Path, target: &Path) -> Result<PathBuf> {
+    let mut cargo = process::command(program());
+    cargo.args(["xtask", "assets", "--no-install"]).env("CARGO_TARGET_DIR", target);
+    Ok(capture(cargo.current_dir(source))?.trim().into())
+}
+
 fn program() -> OsString {
     env::var_os("CARGO").unwrap_or_else(|| "cargo".into())
 }

@@ -194,7 +194,7 @@ fn run(
             let selected = runner.list(tests)?;
             if selected.iter().any(|test| test.starts_with(release::TEST)) {
                 let previous = release::previous(&workspace.root, &Cache::open()?)?;
-                environment.push(("BERTH_PREVIOUS".to_owned(), previous));
+                environment.extend(previous);
             }
             if selected.iter().any(|test| test.contains(" placement_api::")) {
                 environment.push(schemathesis()?);
