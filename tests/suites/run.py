@@ -97,6 +97,7 @@ def fetch_bollard(cache):
         manifest = directory / "bollard/Cargo.toml"
         if "\n[workspace]" not in manifest.read_text():
             manifest.write_text(manifest.read_text() + "\n[workspace]\n")
+        run("cargo", "fetch", "--quiet", cwd=directory / "bollard")
     return cached_directory(cache / "bollard", populate) / "bollard"
 
 

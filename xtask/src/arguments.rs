@@ -1,7 +1,7 @@
 //! The command line of `cargo xtask`. It is parsed by hand, because an argument parser would be the
 //! largest dependency to compile.
 //!
-//! Unknown options are errors, except after `up`, the benchmarks and `suites`, which pass them on.
+//! Unknown options are errors, except after `up`, the benchmarks, `suites` and `release-check`, which pass them on.
 
 use std::ffi::OsString;
 
@@ -44,11 +44,13 @@ commands:
                            Testcontainers against a running endpoint; this removes the endpoint's
                            containers. See `suites --help` for more options
   suites openapi [STEP...] generate clients for /v1 and run them, on cells that it starts itself
-  suites --data DIR        run the external data sets in DIR (CONTRIBUTING.md); needs no endpoint
+  suites --data DIR        run the external data sets in DIR (tests/suites/README.md)
   package [--dev]          build the Debian package and the tarball, and print their paths; --dev
                            packages the slower development build, in a third of the time
   lab [--dev] [--ceph]     install the package on a Debian 13 VM with systemd, NFS, a watchdog and
                            nested KVM, and test it there; --ceph uses CephFS instead; needs root
+  release-check [CHECK...] run every check of a release, or continue, and publish the results;
+                           takes hours. See `release-check --help`
   images                   build the images busybox, hello-world, debian, redis, nginx, postgres,
                            python, openjdk and fio, and print their directory
   assets [--refresh]       prepare the guest kernel and initramfs, and print their directory;
@@ -76,6 +78,7 @@ pub enum Command {
     Bench { install: bool, arguments: Vec<OsString> },
     BenchEtcd { install: bool, arguments: Vec<OsString> },
     Suites { install: bool, arguments: Vec<OsString> },
+    ReleaseCheck { arguments: Vec<OsString> },
     Env { install: bool },
     Assets { install: bool, refresh: bool },
     Images { install: bool },
@@ -139,6 +142,7 @@ impl Command {
                 let (install, arguments) = split_install_flag(rest);
                 Ok(Command::Suites { install, arguments })
             }
+            Some("release-check") => Ok(Command::ReleaseCheck { arguments: rest }),
             Some("test") => test(rest),
             Some("lint") => flags(rest, &[NO_INSTALL]).map(|on| Command::Lint { install: !on[0] }),
             Some("shares") => share_options(rest),

@@ -57,6 +57,8 @@ fn other_checks(steps: &mut Steps, workspace: &Workspace, cache: &Cache) -> Resu
             "--strict",
             "--no-error-summary",
             "tests/bench",
+            "tests/releases/check.py",
+            "tests/releases/check_steps.py",
             "xtask/src/conda.py",
             "--cache-dir",
         ]);

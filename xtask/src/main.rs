@@ -27,6 +27,7 @@ mod package;
 mod python;
 mod qemu;
 mod release;
+mod release_check;
 mod seaweedfs;
 mod steps;
 mod suites;
@@ -70,6 +71,7 @@ fn run(command: Command) -> Result<()> {
         Command::Bench { install, arguments } => bench::run(install, arguments)?,
         Command::BenchEtcd { install, arguments } => bench_etcd::run(install, arguments)?,
         Command::Suites { install, arguments } => suites::run(install, arguments)?,
+        Command::ReleaseCheck { arguments } => release_check::run(arguments)?,
         Command::Env { install } => test::print_environment(install)?,
         Command::Assets { install, refresh } => {
             let apt = Apt::new(install);

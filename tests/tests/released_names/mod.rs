@@ -1,7 +1,7 @@
 //! Checks that every public name of every release still exists. No test here starts a guest.
 //!
 //! Each directory in `tests/releases` has the lists of one release. With `BERTH_RECORD=<commit>`
-//! the tests first write that release's lists from `BERTH_BIN`; see CONTRIBUTING.md. The behaviour
+//! the tests first write that release's lists from `BERTH_BIN`; see tests/releases/README.md. The behaviour
 //! behind a name is left to the other tests.
 
 mod api;

@@ -1,4 +1,4 @@
-//! `cargo xtask suites --data DIR`: runs the external data sets of `CONTRIBUTING.md`.
+//! `cargo xtask suites --data DIR`: runs the external data sets of `tests/suites/README.md`.
 //!
 //! Missing files are reported before anything is built. Every set runs even if an earlier set
 //! fails, and prints one line on standard output. The command downloads nothing and needs no
@@ -140,7 +140,7 @@ fn directory(arguments: &[OsString]) -> Result<PathBuf> {
     missing.dedup();
     ensure!(
         missing.is_empty(),
-        "{} {} {}; CONTRIBUTING.md says where to get them",
+        "{} {} {}; tests/suites/README.md says where to get them",
         directory.display(),
         if directory.is_dir() { "lacks" } else { "is not a directory; expected one with" },
         missing.join(", ")
