@@ -80,9 +80,11 @@ async fn start_and_wait(
     deadline: Duration,
 ) -> Result<bool, OperationError> {
     let Target { view, vm, name } = target;
+    // A restart that is refused or late must not remove a container that still runs.
+    let is_removed_on_error = vm.spec.auto_remove && !outcome::is_up(&vm.state);
     let turn = match prepare_start(context, target, true).await {
         Ok(turn) => turn,
-        Err(refusal) if vm.spec.auto_remove => {
+        Err(refusal) if is_removed_on_error => {
             return Err(start_error(refusal, cancel_start(context, target).await));
         }
         Err(refusal) => return Err(refusal),
@@ -105,7 +107,7 @@ async fn start_and_wait(
             | Rejection::PortTaken { .. }
             | Rejection::AddressTaken { .. }
             | Rejection::NoSuchNetwork(_)),
-        )) if vm.spec.auto_remove => {
+        )) if is_removed_on_error => {
             let refusal = refusal_error(SubmitError::Rejected(rejection), vm);
             return Err(start_error(refusal, cancel_start(context, target).await));
         }
@@ -133,7 +135,7 @@ async fn start_and_wait(
         Ok(Ok(StartOutcome::Removed)) => Err(OperationError::no_such_container(name)),
         Ok(Err(error)) => Err(error),
         // The client waits for the removal, and must not find that the command has run after all.
-        Err(_) if vm.spec.auto_remove => {
+        Err(_) if is_removed_on_error => {
             let text = format!(
                 "the container has not started after {} seconds; `berth status` may have the reason",
                 deadline.as_secs()
