@@ -5,7 +5,7 @@
 //! replaced by files that are unreadable, are not valid now, lack one of its names, or lose the trust of this machine.
 
 use super::own_certificate::OwnCertificate;
-use super::trust::MACHINE;
+use super::trust::machine_roots;
 use super::{Tls, TlsError, read_certificates};
 use crate::pki::names_in;
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
@@ -90,14 +90,14 @@ impl Tls {
         certificate: &Path,
         key: &Path,
     ) -> Result<bool, TlsError> {
-        self.load_public_trusting(certificate, key, &MACHINE)
+        self.load_public_trusting(certificate, key, machine_roots)
     }
 
     pub(super) fn load_public_trusting(
         &self,
         certificate: &Path,
         key: &Path,
-        roots: &RootCertStore,
+        roots: impl FnOnce() -> RootCertStore,
     ) -> Result<bool, TlsError> {
         let loaded = self.read_public(certificate, key);
         let mut state = self
@@ -115,11 +115,15 @@ impl Tls {
                 Some(name) => {
                     Some(format!("lacks the name {name} (a restart of the scheduler drops it)"))
                 }
-                None => (!self.is_trusted(&new, roots) && self.is_trusted(old, roots)).then(|| {
-                    "does not lead to a CA that this machine trusts; add its intermediate \
-                     certificates, or restart the scheduler to use it anyway"
-                        .to_owned()
-                }),
+                None if new.key.cert == old.key.cert => None,
+                None => {
+                    let roots = roots();
+                    (!self.is_trusted(&new, &roots) && self.is_trusted(old, &roots)).then(|| {
+                        "does not lead to a CA that this machine trusts; add its intermediate \
+                         certificates, or restart the scheduler to use it anyway"
+                            .to_owned()
+                    })
+                }
             });
             reason.map_or(Ok(new), |reason| {
                 Err(TlsError::Public { path: certificate.to_owned(), reason })

@@ -423,14 +423,14 @@ async fn trusted_public_certificate_is_not_replaced_by_an_untrusted_one() {
     let (server, mut roots) = (Tls::load(&files).unwrap(), rustls::RootCertStore::empty());
     let (certificate, key, pem) = public_files(&pki, 2020, &["a.example"]);
     roots.add_parsable_certificates(read_certificates(&certificate).unwrap());
-    assert!(server.load_public_trusting(&certificate, &key, &roots).unwrap());
+    assert!(server.load_public_trusting(&certificate, &key, || roots.clone()).unwrap());
 
     public_files(&pki, 2020, &["a.example"]);
-    assert!(server.load_public_trusting(&certificate, &key, &roots).is_err());
+    assert!(server.load_public_trusting(&certificate, &key, || roots.clone()).is_err());
     let problem = server.public_certificate_problem(2_000_000_000_000).unwrap();
     assert!(problem.contains("does not lead to a CA that this machine trusts"), "{problem}");
     assert!(accepts(&Trust::by_name(&[Some(&pem)], None).unwrap(), "a.example", &server).await);
 
     roots.add_parsable_certificates(read_certificates(&certificate).unwrap());
-    assert!(server.load_public_trusting(&certificate, &key, &roots).unwrap());
+    assert!(server.load_public_trusting(&certificate, &key, || roots.clone()).unwrap());
 }

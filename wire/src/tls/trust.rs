@@ -18,12 +18,14 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock};
 use tokio::sync::watch;
 
-/// The CAs that this machine trusts.
-pub(super) static MACHINE: LazyLock<RootCertStore> = LazyLock::new(|| {
+static MACHINE: LazyLock<RootCertStore> = LazyLock::new(machine_roots);
+
+/// Reads the CAs that this machine trusts.
+pub(super) fn machine_roots() -> RootCertStore {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     roots
-});
+}
 
 /// The CAs that a client trusts.
 #[derive(Clone, Debug)]
