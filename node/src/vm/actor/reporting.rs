@@ -107,9 +107,16 @@ impl VmActor {
     fn publish_health(&mut self, report: HealthReport, context: &mut Context<Self>) {
         let health = report.health;
         self.health.send_replace(report);
-        if self.reported_health == Some(health)
-            || !matches!(self.state, LifecycleState::Running { .. })
-        {
+        // The exit of a run that is ending may still wait for its datastore.
+        let is_ending = matches!(
+            self.state,
+            LifecycleState::Ending { .. }
+                | LifecycleState::Seeking { .. }
+                | LifecycleState::Recording { .. }
+        );
+        let is_relevant = matches!(self.state, LifecycleState::Running { .. })
+            || is_ending && health == Health::Starting;
+        if self.reported_health == Some(health) || !is_relevant {
             return;
         }
         self.reported_health = Some(health);

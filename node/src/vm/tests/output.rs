@@ -117,9 +117,9 @@ async fn output_of_a_run_that_ends_without_its_datastore_is_stored_when_that_ret
     let (handle, datastore) = (fixture.start(), fixture.root.path().join("datastore"));
     fixture.started().await;
     let (directory, from) = (fixture.settings().directory, OutputFrom::Start);
-    let mut reader = Reader::attach(&directory, Epoch(1), from, handle.readers()).await.unwrap();
     let away = datastore.with_extension("away");
     std::fs::rename(&datastore, &away).unwrap();
+    let mut reader = Reader::attach(&directory, Epoch(1), from, handle.readers()).await.unwrap();
     let (attached, exit) = tokio::join!(reader.next(), fixture.exited());
     assert_eq!(exit.code, 0);
     let error = attached.expect("an attached client gets an error").unwrap_err().to_string();
