@@ -294,6 +294,11 @@ impl Networks {
         self.locked().state.directory.clone()
     }
 
+    #[cfg(test)]
+    pub(crate) fn is_drained(&self) -> bool {
+        self.locked().state.is_drained
+    }
+
     fn change(&self, change: impl FnOnce(&mut NetworksState)) {
         let mut locked = self.locked();
         change(&mut locked);

@@ -106,9 +106,10 @@ impl Session {
     }
 
     /// Returns the network state for an update from a leader of an earlier release, after which the
-    /// digests of the tables no longer hold.
+    /// digests of the tables no longer hold. Such a leader cannot report the end of a drain.
     fn without_tables(&mut self) -> &Networks {
         self.tables = ReceivedTables::default();
+        self.dependencies.networks.set_drained(false);
         &self.dependencies.networks
     }
 

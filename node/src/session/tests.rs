@@ -230,6 +230,22 @@ async fn network_directory_update_is_applied_before_following_assignment() {
 }
 
 #[actix_rt::test]
+async fn drained_host_serves_again_under_a_leader_of_an_earlier_release() {
+    let fixture = Fixture::new(1).await;
+    let mut networks = None;
+    let mut node = fixture.node_with(|context| networks = Some(context.networks.clone()));
+    let (mut link, networks) = (fixture.welcome(1).await, networks.unwrap());
+    let steps =
+        [(FromScheduler::Drained(true), true), (FromScheduler::Directory(Box::default()), false)];
+    for (generation, (message, is_drained)) in (1..).zip(steps) {
+        link.send(&message).await.unwrap();
+        link.send(&update(None, &assignment(generation, &[]))).await.unwrap();
+        assert!(matches!(next_orders(&mut node).await, AgentOrders::Obey { .. }));
+        assert_eq!(networks.is_drained(), is_drained);
+    }
+}
+
+#[actix_rt::test]
 async fn node_offers_only_the_digests_of_state_that_it_has_applied() {
     use berth_model::secret::{Plaintext, SecretsUpdate};
     use berth_model::set_digest::SetDigest;
