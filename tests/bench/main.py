@@ -133,7 +133,7 @@ PARTS = DOCUMENTED | {part.__name__: part for part in (disks, decisions)}
 PEERS = {"Docker Engine": ("dockerd", "--version"), "Nomad": ("nomad", "--version"), "HAProxy": ("haproxy", "-v"),
          "QEMU": ("qemu-system-x86_64", "--version")}
 # Git pathspecs of the files that may differ from the measured commit. They affect neither the binary nor the method.
-UNMEASURED = "*.md", "tests/releases/checks.json"
+UNMEASURED = "*.md", "tests/releases/checks.json", "tests/releases/bench"
 
 
 def machine() -> str:
@@ -158,11 +158,12 @@ def digest(file: Path) -> str:
 
 
 def measure_part(name: str, options: argparse.Namespace, binary_digest: str) -> Blocks:
-    """Runs a part, and stores its result for `--resume`. The key has the binary's content, but not the commit."""
+    """Runs a part, and stores its result for `--resume`. The key has the binary and the scripts, but not the commit."""
     berth, assets, images, busybox = options.inputs
     traces = options.trace if name == "packing" else []
     settings = options.seconds, options.rounds, traces, Workload(options.hosts, options.replicas)
-    key = hashlib.sha256(repr((binary_digest, machine(), settings)).encode())
+    scripts = [digest(it) for it in sorted(Path(__file__).parent.glob("*.py"))]
+    key = hashlib.sha256(repr((binary_digest, scripts, machine(), settings)).encode())
     stored = (options.results or berth.parent / "bench") / f"{name}-{key.hexdigest()[:16]}.json"
     if not (options.resume and stored.exists()):
         stored.parent.mkdir(parents=True, exist_ok=True)
@@ -198,7 +199,7 @@ def main() -> None:
     parser.add_argument("parts", nargs="*", metavar="PART", help=f"{', '.join(PARTS)}; default: all but the last two")
     parser.add_argument("--write", action="store_true", help="put the results into the README and docs/performance.md")
     parser.add_argument("--resume", action="store_true",
-                        help="keep the results of parts that finished with the same binary, CPU model and settings")
+                        help="keep the results of parts that finished with the same binary, scripts, CPU model and settings")
     parser.add_argument("--results", type=Path, metavar="DIR",
                         help="where finished parts are stored; default: the folder bench beside the binary")
     parser.add_argument("--berth", type=Path, metavar="FILE", help="measure this binary instead of a new release build")

@@ -16,7 +16,7 @@ from collections import Counter
 from pathlib import Path
 from typing import TypedDict
 
-from check_steps import ROOT, Context, Counts, Step, steps
+from check_steps import BENCH_PARTS, ROOT, Context, Counts, Step, steps
 
 RECORD, PAGE = ROOT / "tests/releases/checks.json", ROOT / "docs/compatibility.md"
 BLOCK = re.compile(r"(<!-- checks -->\n).*?(<!-- end -->)", re.DOTALL)
@@ -35,7 +35,7 @@ def git(*arguments: str) -> str:
 
 
 def is_source(path: str) -> bool:
-    return not path.endswith(".md") and ROOT / path != RECORD
+    return not path.endswith(".md") and ROOT / path != RECORD and not (ROOT / path).is_relative_to(BENCH_PARTS)
 
 
 def sources() -> str:

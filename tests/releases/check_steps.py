@@ -2,6 +2,7 @@
 import os
 import re
 import shlex
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -13,6 +14,8 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 WITH_CELL = ROOT / "tests/releases/with-cell.sh"
+# The finished parts of an interrupted benchmark run.
+BENCH_PARTS = ROOT / "tests/releases/bench"
 SEEDS, SEED_BATCHES = 10_000, 5
 SUITES = {"docker-py": "docker-py 7.0.0", "bollard": "bollard 0.19", "podman": "Podman's apiv2, from Debian 12",
           "commands": "berth's own `commands.txt`", "clients": "docker CLI 29, Compose 5.5, buildx",
@@ -66,7 +69,7 @@ def xtask(arguments: str, context: Context) -> Counts:
 def tests(arguments: str, context: Context) -> Counts:
     output = run(context.xtask, "test", *arguments.split(), NO_COLOR="1", CARGO_TERM_COLOR="never")
     # The package's share is one script. Otherwise nextest and Playwright count.
-    return {"tests": total(r"(?:tests? run:|^ ) (\d+) passed", output) if " passed (" in output or " run: " in output else 1}
+    return {"test runs": total(r"(?:tests? run:|^ ) (\d+) passed", output) if " passed (" in output or " run: " in output else 1}
 
 
 def seeds(example: str, batch: int, context: Context) -> Counts:
@@ -84,7 +87,9 @@ def fixtures(context: Context) -> dict[str, str]:
 def suite(name: str, context: Context) -> Counts:
     variables = fixtures(context)
     run(context.xtask, "suites", "--fetch", name)
-    run(WITH_CELL, variables["BERTH_BIN"], context.xtask, "suites", name, BERTH_ASSETS=variables["BERTH_ASSETS"])
+    output = run(WITH_CELL, variables["BERTH_BIN"], context.xtask, "suites", name, BERTH_ASSETS=variables["BERTH_ASSETS"])
+    if "Continuing without it" in output:
+        raise RuntimeError("the suite ran without its registry")
     return Counter(line.split("\t")[2] for line in (context.cache / "suites/results.tsv").read_text().splitlines())
 
 
@@ -110,7 +115,8 @@ def cargo_install(context: Context) -> Counts:
 
 def benchmarks(context: Context) -> Counts:
     traces = [f"--trace={it}" for it in sorted(context.data.glob("traces/azure-*.csv.gz"))]
-    run(context.xtask, "bench", "--write", "--resume", *traces)
+    run(context.xtask, "bench", "--write", "--resume", "--results", BENCH_PARTS, *traces)
+    shutil.rmtree(BENCH_PARTS)
     return {}
 
 

@@ -293,6 +293,8 @@ def bollard(arguments, environment, skip):
             file = found[1]
         elif found := re.match(r"test (\S+) \.\.\. (?:.*)(ok|FAILED|ignored)", line):
             yield f"{file}.{found[1]}", {"ok": True, "FAILED": False}.get(found[2]), ""
+        elif "process didn't exit successfully" in line and "(signal:" in line:
+            yield f"{file}.crash", False, line
     if not file:
         yield "build", False, "cargo built no tests, see above"
 
@@ -318,18 +320,20 @@ def podman(arguments, environment, skip):
                     # Mask IDs in test names, because they differ between runs.
                     name = re.sub(r"[0-9a-f]{12,64}", "ID", found[2])
                     yield name, None if "# skip" in name else not found[1], ""
+                elif line == "exit status 124":
+                    yield f"[{file.stem}] timeout", False, "the remaining tests of the file did not run"
     yield from pytest(arguments, environment, skip, source / "python", "rest_api")
 
 
 def stream_output(argv, directory, environment):
-    """Runs a program, and yields its output lines while echoing them to stderr."""
+    """Runs a program, and yields its output lines while echoing them to stderr. The last line has its exit status."""
     process = subprocess.Popen([str(word) for word in argv], cwd=directory, env=environment, text=True,
                                errors="replace", stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
                                stderr=subprocess.STDOUT)
     for line in process.stdout:
         sys.stderr.write(line)
         yield line.rstrip("\n")
-    process.wait()
+    yield f"exit status {process.wait()}"
 
 
 PRELUDE = "eventually() { for _ in $(seq 120); do \"$@\" && return; sleep 0.5; done; return 1; }; "
@@ -401,7 +405,8 @@ def python_client(suite: str, arguments: argparse.Namespace, environment: dict[s
 
 SUITES = {"commands": commands, "docker-py": docker_py, "bollard": bollard, "podman": podman,
           "clients": current_clients} | {suite: partial(python_client, suite) for suite in python_clients.PACKAGES}
-FETCH = {"commands": python, "docker-py": fetch_docker_py, "bollard": fetch_bollard, "podman": fetch_podman,
+FETCH = {"commands": python, "docker-py": fetch_docker_py, "bollard": fetch_bollard,
+         "podman": lambda cache: (python(cache), fetch_podman(cache)),
          "clients": lambda cache: clients.fetch(cache) or sys.exit(clients.MISSING)}
 FETCH |= {suite: partial(fetch_python_client, suite) for suite in python_clients.PACKAGES}
 
