@@ -69,7 +69,8 @@ def xtask(arguments: str, context: Context) -> Counts:
 def tests(arguments: str, context: Context) -> Counts:
     output = run(context.xtask, "test", *arguments.split(), NO_COLOR="1", CARGO_TERM_COLOR="never")
     # The package's share is one script. Otherwise nextest and Playwright count.
-    return {"test runs": total(r"(?:tests? run:|^ ) (\d+) passed", output) if " passed (" in output or " run: " in output else 1}
+    is_counted = " passed (" in output or " run: " in output
+    return {"test runs": total(r"(?:tests? run:|^ ) (\d+) passed", output) if is_counted else 1}
 
 
 def seeds(example: str, batch: int, context: Context) -> Counts:
