@@ -25,7 +25,8 @@ impl AffinityGroups {
     pub fn of(fleet: &Fleet) -> AffinityGroups {
         let mut groups: BTreeMap<GroupKey, Vec<ContainerId>> = BTreeMap::new();
         let first = fleet.unplaced().take(SCAN_MAX);
-        for vm in first.filter(|vm| matches!(vm.state, VmState::Waiting { .. })) {
+        let waiting = first.filter(|vm| matches!(vm.state, VmState::Waiting { .. }));
+        for vm in waiting.filter(|vm| !fleet.awaits_disks(vm.id)) {
             for key in together(&fleet.matched(vm.endpoint(), vm.labels())) {
                 groups.entry(key).or_default().push(vm.id);
             }

@@ -3,6 +3,7 @@
 use super::PlacementIndex;
 use super::sync::Touched;
 use super::tickets::{FailoverTicket, Ticket, TicketAllocation, TicketCounts};
+use crate::fleet::Fleet;
 use crate::fleet::admit::numa_share;
 use crate::fleet::rules::{Bucket, MatchedRules};
 use crate::placement::scan;
@@ -66,8 +67,17 @@ impl PlacementIndex {
     ) -> Option<(Placement, Vec<Victim>)> {
         self.refresh();
         let fleet = self.projected().without(removed);
-        let place = scan::decide(&fleet, &self.guides, query);
-        place.map(|place| (place, Vec::new())).or_else(|| victims::displace(&fleet, query))
+        self.decide_on(&fleet, query)
+    }
+
+    /// Chooses a placement and its victims on another fleet. Scans all hosts.
+    pub(crate) fn decide_on(
+        &self,
+        fleet: &Fleet,
+        query: &PlacementQuery<'_>,
+    ) -> Option<(Placement, Vec<Victim>)> {
+        let place = scan::decide(fleet, &self.guides, query);
+        place.map(|place| (place, Vec::new())).or_else(|| victims::displace(fleet, query))
     }
 
     /// Releases the capacity that proposed, uncommitted placements hold in the index at once,

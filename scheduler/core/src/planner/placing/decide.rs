@@ -1,11 +1,12 @@
 //! Decides single items and whole jobs on the placement index, and handles items that do not fit.
 
 use super::commands::{BatchBuilder, Decided};
-use super::explaining::{Assumed, AssumedPlacement, ExplainRequest, ExplainTarget};
+use super::explaining::{Assumed, AssumedPlacement, ExplainRequest, ExplainTarget, reserve};
 use super::job::{AttemptClass, JobUnit, OrderedSpec, PlacementAttempt, PlacementJob};
 use super::request::{PlaceFailure, PlaceItemRequest, PlaceMode, PlacedItem};
 use super::slab::SlabKey;
 use super::worker::{Now, PlacementWorker};
+use crate::fleet::Fleet;
 use crate::placement::{PlacementIndex, PlacementQuery, Ticket};
 use crate::planner::parked::ParkedRefusal;
 use crate::planner::requeue::ChangeKinds;
@@ -77,6 +78,37 @@ fn find(
     };
     let ticket = index.take(&query, &place);
     Some(FoundPlacement { item, place, victims, ticket })
+}
+
+fn assume<R>(job: &PlacementJob<R>, found: &FoundPlacement) -> AssumedPlacement {
+    let request = job.request.items[found.item as usize];
+    AssumedPlacement {
+        id: request.id,
+        endpoint: request.endpoint,
+        spec: Arc::clone(job.spec(request.wish)),
+        place: found.place.clone(),
+        victims: found.victims.clone(),
+    }
+}
+
+/// Repeats a dry run's refused item with the earlier items reserved, as a real request would.
+/// `reserved` keeps that fleet, and the number of items in it.
+fn find_after_commit<R>(
+    index: &mut PlacementIndex,
+    (job, item): (&PlacementJob<R>, u32),
+    found: &[FoundPlacement],
+    reserved: &mut Option<(Fleet, usize)>,
+) -> Option<FoundPlacement> {
+    let (fleet, count) = reserved.get_or_insert_with(|| (Fleet::clone(index.fleet()), 0));
+    let new = &found[std::mem::replace(count, found.len())..];
+    if !new.is_empty() {
+        reserve(fleet, &Vec::from_iter(new.iter().map(|it| assume(job, it))));
+    }
+    let request = &job.request.items[item as usize];
+    let query = PlacementQuery::hold(request.endpoint, job.spec(request.wish));
+    let query = query.with_id(request.id.as_bytes());
+    let (place, victims) = index.decide_on(fleet, &query)?;
+    Some(FoundPlacement { item, ticket: index.take(&query, &place), place, victims })
 }
 
 impl<R> PlacementWorker<R> {
@@ -201,6 +233,7 @@ impl<R> PlacementWorker<R> {
         };
         // The kinds of item that admission control has refused since the last placement.
         let (mut refused, mut costly_items, mut costly_hosts) = (BTreeSet::new(), 0, 0);
+        let mut reserved = None;
         for (item, request) in (0..).zip(&job.request.items) {
             self.counts.decided += 1;
             if !refused.is_empty() && refused.contains(&class_of(job, request)) {
@@ -211,7 +244,12 @@ impl<R> PlacementWorker<R> {
                 break;
             }
             let before = index.failover_refusals();
-            match find(index, request, job.spec(request.wish), item, &earlier_victims) {
+            let mut place = find(index, request, job.spec(request.wish), item, &earlier_victims);
+            // The search for victims only approximates the failover capacity of uncommitted items.
+            if place.is_none() && !earlier_victims.is_empty() && job.request.gang.is_none() {
+                place = find_after_commit(index, (job, item), &found, &mut reserved);
+            }
+            match place {
                 Some(place) => {
                     refused.clear();
                     earlier_victims.extend(&place.victims);
@@ -300,17 +338,7 @@ impl<R> PlacementWorker<R> {
 
     fn assumed(&self, key: SlabKey, found: &[FoundPlacement]) -> Option<Arc<Assumed>> {
         let job = self.jobs.get(key)?;
-        let placements = found.iter().map(|found| {
-            let request = job.request.items[found.item as usize];
-            AssumedPlacement {
-                id: request.id,
-                endpoint: request.endpoint,
-                spec: Arc::clone(job.spec(request.wish)),
-                place: found.place.clone(),
-                victims: found.victims.clone(),
-            }
-        });
-        Some(Assumed::new(placements.collect()))
+        Some(Assumed::new(found.iter().map(|it| assume(job, it)).collect()))
     }
 
     /// Requests an explanation of why one item does not fit, assuming that the placements `before`

@@ -158,7 +158,7 @@ impl ExplainTask {
     }
 }
 
-fn reserve(fleet: &mut Fleet, before: &[AssumedPlacement]) {
+pub(super) fn reserve(fleet: &mut Fleet, before: &[AssumedPlacement]) {
     let reservation = |victim: &Victim| match victim {
         Victim::Reservation(_) => true,
         Victim::ContainerVm(_) => false,
