@@ -204,6 +204,11 @@ fn lose_and_reinstall(cell: &Machines, n: usize) {
     let survivor = n % 3 + 1;
     cell.until(LAPTOP, &format!("berth status | grep 'h{n} .*dead'; berth get vms | grep 'web .*running' | grep -v ' h{n} '"));
     cell.ok(survivor, "berth doctor; HOME=/nonexistent berth replica list");
+    let preview = format!("berth host reboot h{survivor} --dry-run");
+    cell.until(
+        survivor,
+        &format!("{preview} | grep 'no leader without h{survivor}, because only 1 of 3'"),
+    );
     let joins = join_commands(&cell.ok(survivor, "berth init"));
     cell.erase(n);
     cell.boot(n);
@@ -212,6 +217,7 @@ fn lose_and_reinstall(cell: &Machines, n: usize) {
     cell.ok(n, &format!("{}; {} --datastore shared={NAS}", joins[1], joins[2]));
     cell.ok(n, &format!("berth datastore forget h{n}-local"));
     await_health(cell);
+    assert!(!cell.ok(survivor, &preview).contains("no leader"));
 }
 
 fn readdress(cell: &Machines, n: usize) {

@@ -267,6 +267,15 @@ fn services_and_volumes_of_previous_release_keep_running_through_a_rolling_upgra
     claim("the container fails over with its volume");
     let host = cell.ok(1, "berth get container-vm db -o json");
     let host: serde_json::Value = serde_json::from_str(&host).expect("JSON");
-    cell.cut_power((1..=3).find(|n| host["host"] == format!("h{n}")).expect("a host"));
+    let lost = (1..=3).find(|n| host["host"] == format!("h{n}")).expect("a host");
+    cell.cut_power(lost);
     write_through_every_host("failed-over");
+
+    claim("a host whose scheduler the cell now needs is not cleared for a reboot");
+    let n = lost % 3 + 1;
+    refused(
+        &cell.run(n, &format!("berth host reboot h{n}")),
+        "is empty, but the cell has no leader",
+    );
+    assert!(!cell.ok(n, &format!("berth host status h{n}")).contains("can be powered off"));
 }

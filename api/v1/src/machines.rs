@@ -1,11 +1,11 @@
 //! The findings about the cell's own machines. The overview and the risks both list them.
 
 use crate::show;
-use berth_model::Host;
 use berth_model::self_check::{
     CERTIFICATE_LABEL, CLOCK_LABEL, KEEPER_LABEL, LEASES_LABEL, SchedulerProblem, SchedulerReport,
 };
-use berth_model::view::{MemberRole, ReplicasView};
+use berth_model::view::{MemberRole, PreviewView, ReplicasView};
+use berth_model::{Host, HostId};
 use berth_scheduler::Fleet;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -39,6 +39,26 @@ impl Schedulers {
         let members = self.group.iter().flat_map(|it| &it.items);
         let voters = members.filter(|it| matches!(it.role, MemberRole::Leader | MemberRole::Voter));
         voters.clone().filter(|it| it.running != Some(false)).count() > voters.count() / 2 + 1
+    }
+
+    /// Returns a warning if no majority would be left with `hosts` powered off. A single scheduler gets none.
+    pub fn majority_obstacle(&self, fleet: &Fleet, hosts: &[HostId]) -> Option<String> {
+        let (members, machines) = (&self.group.as_ref()?.items, fleet.hosts_of_replicas());
+        let voters = members.iter().filter(|it| it.role != MemberRole::Learner);
+        let up = voters.clone().filter(|it| it.running != Some(false));
+        let own =
+            up.clone().filter_map(|it| *machines.get(&it.id)?).filter(|it| hosts.contains(it));
+        let names: Vec<_> =
+            own.filter_map(|it| Some(fleet.host(it)?.facts.name.as_str())).collect();
+        let (total, left) = (voters.count(), up.count() - names.len());
+        (total > 1 && !names.is_empty() && 2 * left <= total).then(|| {
+            format!(
+                "{} {}, because only {left} of {total} schedulers would run; check `berth replica \
+                 list` before you power anything off",
+                PreviewView::NEEDS_SCHEDULER,
+                names.join(", ")
+            )
+        })
     }
 
     pub fn findings(&self, fleet: &Fleet) -> BTreeSet<Finding> {

@@ -131,6 +131,11 @@ pub struct PreviewView {
     pub disks: Vec<DiskMoveView>,
 }
 
+impl PreviewView {
+    /// The start of the obstacle of hosts that must not be powered off.
+    pub const NEEDS_SCHEDULER: &str = "the cell has no leader without";
+}
+
 /// A disk that would move from one datastore to another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DiskMoveView {

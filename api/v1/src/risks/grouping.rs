@@ -220,7 +220,7 @@ impl Risks {
                 "quorum",
                 &[],
                 summary,
-                "keep three schedulers running; see `berth replica list` and `berth replica add`",
+                "keep three schedulers running; see `berth replica list` and `berth join --scheduler`",
             );
         }
         for machines::Finding { kind, name, risk, text, remedy, .. } in schedulers.findings(fleet) {

@@ -4,6 +4,7 @@ use super::grouping::Risks;
 use crate::api::in_background;
 use crate::call::Call;
 use crate::errors::Problem;
+use crate::machines::Schedulers;
 use crate::request::reading;
 use crate::volumes::drain::dry_run::{DryRun, unknown_files};
 use crate::what_if::move_view;
@@ -13,7 +14,7 @@ use berth_model::CommandBody;
 use berth_model::view::{DiskMoveView, PreviewRequest, PreviewView, ShutdownRequest};
 use berth_scheduler::Fleet;
 use berth_scheduler_core::whatif::{self, MovedDisk, PlannedOperation, Preview};
-
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 pub async fn preview_operation(call: Call) -> Result<HttpResponse, Problem> {
@@ -36,7 +37,9 @@ pub async fn preview_operation(call: Call) -> Result<HttpResponse, Problem> {
                 .await??;
                 (PlannedOperation::Steps(drain.commands), [drain.obstacles, files].concat())
             } else {
-                (operation(&call, &fleet, request).await?, Vec::new())
+                let operation = operation(&call, &fleet, request).await?;
+                let obstacles = Vec::from_iter(majority_obstacle(&call, &fleet, &operation).await);
+                (operation, obstacles)
             };
         let view = in_background(move || {
             let _permit = permit;
@@ -45,6 +48,26 @@ pub async fn preview_operation(call: Call) -> Result<HttpResponse, Problem> {
         Ok(HttpResponse::Ok().json(view.await??))
     })
     .await
+}
+
+/// Checks that the schedulers keep their majority while the operation's hosts are powered off.
+async fn majority_obstacle(
+    call: &Call,
+    fleet: &Fleet,
+    operation: &PlannedOperation,
+) -> Option<String> {
+    let turns = match operation {
+        PlannedOperation::Empty(_, hosts) => vec![hosts.clone()],
+        PlannedOperation::Roll(cluster, _) => {
+            let hosts = fleet.hosts_of_replicas().into_values().flatten();
+            let own = hosts.filter(|id| fleet.host(*id).is_some_and(|it| it.cluster == *cluster));
+            own.map(|id| vec![id]).collect()
+        }
+        PlannedOperation::Steps(_) => return None,
+    };
+    let group = crate::replicas::status(&call.api).await;
+    let schedulers = Schedulers { group, reports: BTreeMap::new() };
+    turns.iter().find_map(|hosts| schedulers.majority_obstacle(fleet, hosts))
 }
 
 async fn operation(

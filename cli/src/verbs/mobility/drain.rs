@@ -8,7 +8,7 @@ use crate::verbs::connection::Connection;
 use crate::verbs::output::{self, Format};
 use crate::verbs::polling::retry_unavailable;
 use crate::verbs::rejection::with_host_reasons;
-use crate::verbs::{get, selector};
+use crate::verbs::{get, selector, warnings};
 use anyhow::{Context, Result, bail};
 use berth_cli_base::units::{self, parse_word, word};
 use berth_cli_base::{clock, progress};
@@ -107,7 +107,7 @@ async fn drain_together(
     let names: Vec<String> = views.iter().map(|view| view.host.clone()).collect();
     report_stranded(&names.join(", "), client.stranded_on_hosts(hosts).await)?;
     match waiting.connection.output {
-        Format::Table => views.iter().try_for_each(|view| show(view, Format::Table))?,
+        Format::Table => views.iter().try_for_each(|view| show(view, false, Format::Table))?,
         format @ (Format::Json | Format::Yaml) => output::structured(format, &views)?,
     }
     if waiting.no_wait {
@@ -144,7 +144,19 @@ pub async fn status(host: &str, connection: &Connection) -> Result<()> {
         }
         output::line("")?;
     }
-    show(&client.host_drain(host).await?, connection.output)
+    let view = client.host_drain(host).await?;
+    let obstacle = power_off_obstacle(&client, &view).await;
+    show(&view, obstacle.is_none(), connection.output)?;
+    warnings::print(obstacle);
+    Ok(())
+}
+
+/// Returns the reason why an empty host that shuts down must stay on.
+async fn power_off_obstacle(client: &Client, view: &HostDrainView) -> Option<String> {
+    if view.shutdown.is_none() || !view.left.is_empty() {
+        return None;
+    }
+    preview::scheduler_obstacle(client, &view.host).await
 }
 
 async fn wait_and_show(
@@ -162,7 +174,8 @@ async fn wait_and_show(
         await_reservations(client, std::slice::from_mut(&mut last)).await?;
     }
     report_stranded(&last.host, client.stranded_on_host(&last.host).await)?;
-    show(&last, format)?;
+    let obstacle = power_off_obstacle(client, &last).await;
+    show(&last, obstacle.is_none(), format)?;
     if arguments.no_wait {
         return Ok(());
     }
@@ -174,7 +187,11 @@ async fn wait_and_show(
         last.shutdown != Some(ShutdownPolicy::Failover),
         deadline,
     )
-    .await
+    .await?;
+    match obstacle {
+        Some(obstacle) => bail!("{} is empty, but {obstacle}", last.host),
+        None => Ok(()),
+    }
 }
 
 /// Updates `views` for as long as reservations keep leaving. They follow the container VMs.
@@ -203,7 +220,9 @@ async fn await_connections(client: &Client, views: &[HostDrainView]) {
     for view in views.iter().filter(|it| it.since_ms.is_some() && it.left.is_empty()) {
         let warning = match await_resets(client, &view.host, deadline).await {
             Some(0) => continue,
-            Some(count) => format!("has reset the connections that could not move: {count}"),
+            Some(count) => {
+                format!("has reset connections that could not move: {count} since its drain began")
+            }
             None => "may still relay connections, which hang when it is powered off".to_owned(),
         };
         progress::line(&format!("warning: {} {warning}", view.host));
@@ -296,11 +315,11 @@ pub fn require_empty(view: &HostDrainView) -> Result<()> {
     }
 }
 
-fn show(view: &HostDrainView, format: Format) -> Result<()> {
+fn show(view: &HostDrainView, may_power_off: bool, format: Format) -> Result<()> {
     if format != Format::Table {
         return output::structured(format, view);
     }
-    output::line(&summary(view))?;
+    output::line(&summary(view, may_power_off))?;
     let left =
         view.left.iter().map(|one| vec![one.name.clone(), word(&one.state), leaving_details(one)]);
     let row = |name: &String, state: &str, details: &str| {
@@ -316,15 +335,15 @@ fn show(view: &HostDrainView, format: Format) -> Result<()> {
     if rows.is_empty() { Ok(()) } else { output::table(&["name", "state", "details"], rows) }
 }
 
-fn summary(view: &HostDrainView) -> String {
+fn summary(view: &HostDrainView, may_power_off: bool) -> String {
     let (host, left) = (&view.host, view.left.len());
     let Some(since) = view.since_ms.map(units::time) else {
         return format!("{host} is not drained; {left} would have to leave");
     };
     match (view.shutdown.as_ref().map(word), left) {
-        (None, 0) => format!("{host} is empty"),
+        (Some(_), 0) if may_power_off => format!("{host} is empty and can be powered off"),
+        (_, 0) => format!("{host} is empty"),
         (None, _) => format!("{host} has been draining since {since}; {left} left"),
-        (Some(_), 0) => format!("{host} is empty and can be powered off"),
         (Some(policy), _) => format!("{host}: shutting down ({policy}) since {since}; {left} left"),
     }
 }

@@ -6,7 +6,7 @@ use crate::verbs::placement::capacity::move_table;
 use crate::verbs::warnings;
 use anyhow::Result;
 use berth_client::Client;
-use berth_client::view::{PreviewRequest, PreviewView};
+use berth_client::view::{PreviewRequest, PreviewView, ShutdownRequest};
 use std::time::Duration;
 
 /// A preview must not hold up a host that is about to lose its power.
@@ -63,6 +63,14 @@ pub async fn warn(client: &Client, request: &PreviewRequest) -> Vec<String> {
         ]),
     }
     Vec::new()
+}
+
+/// Returns the reason why the host must not be powered off, if the cell needs its scheduler.
+pub(super) async fn scheduler_obstacle(client: &Client, host: &str) -> Option<String> {
+    let options = ShutdownRequest { reboot: true, policy: None };
+    let request = PreviewRequest::Shutdown { host: host.to_owned(), options };
+    let view = tokio::time::timeout(TIMEOUT, client.preview(&request)).await.ok()?.ok()?;
+    view.obstacles.into_iter().find(|it| it.starts_with(PreviewView::NEEDS_SCHEDULER))
 }
 
 fn new_risks(request: &PreviewRequest, view: &PreviewView) -> impl Iterator<Item = String> {

@@ -21,7 +21,7 @@ use berth_model::rolling::{
 };
 use berth_model::{Admission, Scope, VmState};
 use berth_model::{Cluster, ClusterId, CommandBody, Host, HostId, HostState, Rejection, Timestamp};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// Maximum number of drains that one call simulates in a cluster, and how many of them may fail.
 const TRIALS_MAX: usize = 16;
@@ -59,7 +59,7 @@ impl RollingPlanner {
             || fleet.clusters().filter_map(|it| Some((it, fleet.rolling_maintenance(it.id)?)));
         let mut replicas = Replicas { hosts: fleet.hosts_of_replicas(), is_one_out: false };
         let mut active = all().flat_map(|(_, rolling)| rolling.active());
-        replicas.is_one_out = active.any(|host| replicas.hosts.contains(&host.id));
+        replicas.is_one_out = active.any(|host| replicas.is_on(host.id));
         for (cluster, rolling) in all() {
             let next = |host: &RollingHost| {
                 let step = next_step(fleet, cluster.id, rolling, host, now)?;
@@ -99,10 +99,29 @@ impl RollingPlanner {
     }
 }
 
-/// The hosts that run a scheduler replica.
+/// The scheduler replicas, and their hosts.
 struct Replicas {
-    hosts: BTreeSet<HostId>,
+    hosts: BTreeMap<u64, Option<HostId>>,
     is_one_out: bool,
+}
+
+impl Replicas {
+    fn is_on(&self, host: HostId) -> bool {
+        self.hosts.values().any(|own| *own == Some(host))
+    }
+
+    /// Fails if the majority needs the host's replica, because the host of another one is down.
+    fn check_majority(&self, fleet: &Fleet, host: HostId) -> Result<(), String> {
+        let others = self.hosts.values().flatten().filter(|it| **it != host);
+        let down: Vec<_> =
+            others.filter_map(|it| fleet.host(*it)).filter(|it| !it.is_connected()).collect();
+        match down.first() {
+            Some(first) if self.is_on(host) && 2 * (down.len() + 1) >= self.hosts.len() => {
+                Err(format!("the cell needs its scheduler while host {} is down", first.facts.name))
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
 }
 
 impl Trials {
@@ -139,14 +158,15 @@ impl Trials {
             {
                 break;
             }
-            let has_replica = replicas.hosts.contains(&host.id);
+            let has_replica = replicas.is_on(host.id);
             if self.blocked.contains_key(&host.id) || has_replica && replicas.is_one_out {
                 continue;
             }
             if active == 0 && awaits_start(fleet, rolling, host, now) {
                 break;
             }
-            let outcome = check_movable(fleet, host).and_then(|()| {
+            let outcome = replicas.check_majority(fleet, host.id);
+            let outcome = outcome.and_then(|()| check_movable(fleet, host)).and_then(|()| {
                 try_drain(&mut round, cluster, host.id, rolling.options, active == 0).inspect_err(
                     |_| {
                         refused += 1;

@@ -14,7 +14,7 @@ use berth_model::network::{
     ADDRESSES_LABEL, HostAddresses, OWN_PORTS_LABEL, SWITCH_LABEL, VXLAN_LABEL,
 };
 use berth_model::{FeatureLevel, Host, HostFacts, HostId, Rejection, SwitchAddress};
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::str::FromStr;
 use std::sync::Arc;
@@ -85,15 +85,15 @@ impl Fleet {
         self.indexes.host_addresses.iter().map(|(host, addresses)| (*host, &**addresses))
     }
 
-    /// Returns the hosts that also run a scheduler replica, as far as their addresses show it.
-    pub(crate) fn hosts_of_replicas(&self) -> BTreeSet<HostId> {
+    /// Returns each scheduler replica's host, if their addresses show that they share a machine.
+    pub fn hosts_of_replicas(&self) -> BTreeMap<u64, Option<HostId>> {
         let owner = |address: IpAddr| {
             let from = self.indexes.addresses.range((address, FIRST)..);
             let mut owners = from.take_while(|(own, _)| *own == address).map(|(_, host)| *host);
             // The hosts of a local cell all report the addresses of the machine.
             owners.next().filter(|_| owners.next().is_none())
         };
-        self.replica_infos.values().filter_map(|info| owner(info.nodes.ip())).collect()
+        self.replica_infos.iter().map(|(id, info)| (*id, owner(info.nodes.ip()))).collect()
     }
 
     /// Whether any host uses the port for its own services.

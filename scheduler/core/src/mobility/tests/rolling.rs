@@ -256,10 +256,9 @@ fn drain_of_the_cluster_neither_opens_a_claimed_host_nor_is_ended_by_a_finished_
     assert_eq!((world.phases(), world.in_maintenance()), (vec![Done, Done, Pending], vec![]));
 }
 
-#[test]
-fn only_one_host_with_a_scheduler_replica_is_out_of_service() {
-    let mut world = World::new(3, &[]);
-    for n in 1..=2 {
+fn with_replicas(hosts: u8, replicas: u8) -> World {
+    let mut world = World::new(hosts, &[]);
+    for n in 1..=replicas {
         let (mut facts, address) = (Cell::mobile_facts(n), format!("192.0.2.{n}"));
         facts.labels.insert(berth_model::network::ADDRESSES_LABEL.to_owned(), address.clone());
         world.cell.host(n, facts);
@@ -271,6 +270,23 @@ fn only_one_host_with_a_scheduler_replica_is_out_of_service() {
             certified_at: Timestamp(0),
         });
     }
+    world
+}
+
+#[test]
+fn host_whose_scheduler_the_majority_needs_is_not_drained() {
+    for (replicas, first) in [(3, Pending), (5, Drained)] {
+        let mut world = with_replicas(replicas, replicas);
+        world.cell.silence(replicas);
+        world.start(OPTIONS);
+        world.roll(5);
+        assert_eq!(world.phases()[0], first, "{replicas} replicas");
+    }
+}
+
+#[test]
+fn only_one_host_with_a_scheduler_replica_is_out_of_service() {
+    let mut world = with_replicas(3, 2);
     world.start(OPTIONS);
     world.roll(5);
     assert_eq!(world.phases(), [Drained, Pending, Drained]);
