@@ -334,13 +334,15 @@ impl From<Denied> for Problem {
 
 impl From<ReadError> for Problem {
     fn from(error: ReadError) -> Self {
-        let kind = match error {
-            ReadError::Full => ProblemKind::TooMany,
-            ReadError::NoLeader => ProblemKind::NoLeader,
-            ReadError::TimedOut => ProblemKind::TimedOut,
-            ReadError::Stopped => ProblemKind::Ending,
+        // The Docker API has no such parameter, so the error itself does not name it.
+        const STALE: &str = ", or read with consistency=stale";
+        let (kind, alternative) = match error {
+            ReadError::Full => (ProblemKind::TooMany, ""),
+            ReadError::NoLeader => (ProblemKind::NoLeader, STALE),
+            ReadError::TimedOut => (ProblemKind::TimedOut, STALE),
+            ReadError::Stopped => (ProblemKind::Ending, ""),
         };
-        Self::new(kind, error.to_string())
+        Self::new(kind, format!("{error}{alternative}"))
     }
 }
 
@@ -456,6 +458,15 @@ mod tests {
         let response = problem.error_response();
         let after = response.headers().get(RETRY_AFTER).map(|value| value.to_str().unwrap());
         (response.status().as_u16(), problem.kind.code(), after.map(str::to_owned))
+    }
+
+    #[test]
+    fn only_v1_suggests_a_stale_read_without_a_leader() {
+        for error in [ReadError::NoLeader, ReadError::TimedOut] {
+            assert!(!error.to_string().contains("consistency"), "{error}");
+            let detail = Problem::from(error).detail;
+            assert!(detail.ends_with("try again, or read with consistency=stale"), "{detail}");
+        }
     }
 
     #[test]

@@ -112,9 +112,9 @@ pub struct Reading {
 pub enum ReadError {
     #[error("too many reads are pending; try again in a second")]
     Full,
-    #[error("the cell has no leader at the moment; try again, or read with consistency=stale")]
+    #[error("the cell has no leader at the moment; try again")]
     NoLeader,
-    #[error("the read was not confirmed in time; try again, or read with consistency=stale")]
+    #[error("the read was not confirmed in time; try again")]
     TimedOut,
     #[error("this scheduler is shutting down; try another scheduler")]
     Stopped,
