@@ -15,6 +15,17 @@ const UNDOCUMENTED: [(&str, &str); 3] = [
     ("GET /images/{name}/json", "platform"),
 ];
 
+/// berth's extensions of the API.
+const OWN: [&str; 7] = [
+    "GET /berth/files",
+    "POST /berth/files",
+    "DELETE /berth/files",
+    "GET /berth/files/archive",
+    "POST /berth/files/move",
+    "GET /berth/files/uses",
+    "POST /berth/pods/{id}/engine",
+];
+
 pub fn check_routes(document: &Value) {
     let mut in_document = BTreeSet::new();
     for (path, operations) in document["paths"].as_object().expect("paths") {
@@ -27,23 +38,14 @@ pub fn check_routes(document: &Value) {
     // The API document omits `/grpc`, but BuildKit clients use it.
     in_document.insert("POST /grpc".to_owned());
     in_document.insert("POST /build/cancel".to_owned());
-    let own = [
-        "GET /berth/files",
-        "POST /berth/files",
-        "DELETE /berth/files",
-        "GET /berth/files/archive",
-        "POST /berth/files/move",
-        "GET /berth/files/uses",
-        "POST /berth/pods/{id}/engine",
-    ];
-    in_document.extend(own.map(str::to_owned));
+    in_document.extend(OWN.map(str::to_owned));
     let routes: BTreeSet<String> =
         ROUTES.iter().map(|(method, path, _)| format!("{method} {path}")).collect();
     assert_eq!(routes, in_document);
 }
 
 pub fn check_queries(document: &Value) {
-    for (operation, rows) in QUERIES {
+    for (operation, rows) in QUERIES.iter().filter(|(operation, _)| !OWN.contains(operation)) {
         let in_query = parameters(document, operation).filter(|it| it["in"] == "query");
         let undocumented = UNDOCUMENTED.iter().filter(|(of, _)| of == operation);
         let names = in_query.map(|it| it["name"].as_str().unwrap());
