@@ -19,7 +19,7 @@ mod responses;
 mod schema;
 mod tables;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
@@ -56,7 +56,7 @@ fn main() -> ExitCode {
 fn read_document() -> Result<Value, String> {
     let path = std::env::args().nth(1).ok_or("usage: check_api_document FILE")?;
     let text = std::fs::read_to_string(&path).map_err(|error| format!("{path}: {error}"))?;
-    let document: Value = serde_saphyr::from_str_with_options(
+    let mut document: Value = serde_saphyr::from_str_with_options(
         &text,
         serde_saphyr::options! { strict_booleans: true },
     )
@@ -64,5 +64,17 @@ fn read_document() -> Result<Value, String> {
     if document["info"]["version"] != "1.50" {
         return Err(format!("{path} is not version 1.50 of the Docker Engine API document"));
     }
+    correct(&mut document);
     Ok(document)
+}
+
+/// Changes the document where Docker Engine's responses differ from it.
+fn correct(document: &mut Value) {
+    let swappiness = &mut document["definitions"]["Resources"]["properties"]["MemorySwappiness"];
+    swappiness["x-nullable"] = json!(true);
+    // The document has `Id`.
+    for path in ["/secrets/create", "/configs/create"] {
+        document["paths"][path]["post"]["responses"]["201"]["schema"] =
+            json!({"type": "object", "required": ["ID"], "properties": {"ID": {"type": "string"}}});
+    }
 }

@@ -15,8 +15,10 @@ const UNDOCUMENTED: [(&str, &str); 3] = [
     ("GET /images/{name}/json", "platform"),
 ];
 
-/// berth's extensions of the API.
-const OWN: [&str; 7] = [
+/// Two routes that the document omits although BuildKit clients use them, and berth's extensions.
+const EXTRA_ROUTES: [&str; 9] = [
+    "POST /grpc",
+    "POST /build/cancel",
     "GET /berth/files",
     "POST /berth/files",
     "DELETE /berth/files",
@@ -35,17 +37,14 @@ pub fn check_routes(document: &Value) {
             }
         }
     }
-    // The API document omits `/grpc`, but BuildKit clients use it.
-    in_document.insert("POST /grpc".to_owned());
-    in_document.insert("POST /build/cancel".to_owned());
-    in_document.extend(OWN.map(str::to_owned));
+    in_document.extend(EXTRA_ROUTES.map(str::to_owned));
     let routes: BTreeSet<String> =
         ROUTES.iter().map(|(method, path, _)| format!("{method} {path}")).collect();
     assert_eq!(routes, in_document);
 }
 
 pub fn check_queries(document: &Value) {
-    for (operation, rows) in QUERIES.iter().filter(|(operation, _)| !OWN.contains(operation)) {
+    for (operation, rows) in QUERIES.iter().filter(|it| !EXTRA_ROUTES.contains(&it.0)) {
         let in_query = parameters(document, operation).filter(|it| it["in"] == "query");
         let undocumented = UNDOCUMENTED.iter().filter(|(of, _)| of == operation);
         let names = in_query.map(|it| it["name"].as_str().unwrap());
