@@ -45,3 +45,15 @@ fn just_migrated_run_restarts_after_target_reboot() {
 fn simulator_never_gives_two_initial_replicas_empty_disks_at_once() {
     check(618_288_896);
 }
+
+/// A host in maintenance becomes unresponsive after an operator has released the brake.
+#[test]
+fn simulator_expects_no_brake_for_a_host_in_maintenance() {
+    check(1_998_000_866);
+}
+
+/// A container VM fails over with a new delta disk, its old one is deleted, and it then migrates.
+#[test]
+fn simulator_deletes_only_the_old_directory_after_a_failover() {
+    check(1_998_005_351);
+}

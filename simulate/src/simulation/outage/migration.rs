@@ -110,7 +110,9 @@ impl SimulatedMigration {
             {
                 MigrationInput::Decided(MigrationDecision::Moved)
             }
-            MigrationAction::Propose(_) if context.store.discarded.contains(&run.id.container) => {
+            MigrationAction::Propose(_)
+                if context.store.discarded.contains(&(run.datastores[0], run.id.container)) =>
+            {
                 MigrationInput::Decided(side.loses_by())
             }
             MigrationAction::Propose(decision) => {

@@ -250,7 +250,7 @@ impl Node {
                     self.tasks.push((datastore, container, task))
                 }
                 (IoResult::Succeeds, NodeTask::Discard) => {
-                    context.store.discarded.insert(container);
+                    context.store.discarded.insert((datastore, container));
                     self.local.insert(container, LocalVm::Discarded { told: true });
                     facts.push(Fact::Discarded { container });
                 }

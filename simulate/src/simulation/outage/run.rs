@@ -292,6 +292,7 @@ impl Actor {
             IoResult::Succeeds => {
                 context.record("started", || format!("{} on {}", run.name, hardware.facts.name));
                 context.store.lock(hardware.id, container, run.datastores[0], now);
+                context.store.discarded.remove(&(run.datastores[0], container));
                 (run.machine, run.started_at) = (Machine::Running, Some(Timestamp(now)));
                 facts.extend(run.started_fact());
                 self.phase = Phase::Running;

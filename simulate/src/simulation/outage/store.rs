@@ -25,7 +25,8 @@ pub struct Store {
     pub decisions: BTreeMap<MigrationNumber, MigrationDecision>,
     /// The runs that have left files on a datastore.
     pub launched: BTreeSet<RunId>,
-    pub discarded: BTreeSet<ContainerId>,
+    /// The deleted directories, by datastore number. A container VM can get a new delta disk afterwards.
+    pub discarded: BTreeSet<(usize, ContainerId)>,
     retention: Millis,
     locks: BTreeMap<ContainerId, Lock>,
 }

@@ -11,7 +11,6 @@ use berth_model::command::Principal;
 use berth_model::mobility::Cause;
 use berth_model::{ClusterId, CommandBody, HostState};
 use berth_node_base::clock::Millis;
-use berth_scheduler::Fleet;
 
 const WINDOW_MS: Millis = 60_000;
 
@@ -38,8 +37,11 @@ fn check_cluster(
         });
         2 * lost.count() > after.hosts_of(cluster).count()
     };
-    let silences = |fleet: &Fleet| fleet.silences().filter(|it| it.cluster == cluster).count();
-    let is_new_silence = silences(after) > silences(before);
+    // The power-off of a host in maintenance does not engage a brake that an operator has released.
+    let is_new_silence = after.silences().any(|it| {
+        let is_planned = after.host(it.host).is_some_and(|host| host.maintenance);
+        it.cluster == cluster && before.incident(it.number).is_none() && !is_planned
+    });
     if is_new_silence && !after.is_braked(cluster) && too_many(now.saturating_sub(WINDOW_MS)) {
         return Some(
             "most hosts became unresponsive at once, but the brake did not engage".to_owned(),
