@@ -117,12 +117,10 @@ impl<'a> Round<'a> {
         if self.host_of(id) != Some(host) {
             return MoveAttempt::NotNeeded;
         }
-        if let Some(vm) =
-            self.projected.container(id).filter(|vm| self.projected.needs_eviction(vm))
-        {
-            if let Err(why) = self.projected.check_minimum(vm) {
-                return MoveAttempt::Stuck(immovable(vm, why));
-            }
+        let task = self.projected.container(id).filter(|vm| self.projected.needs_eviction(vm));
+        let eviction =
+            task.map(|vm| self.projected.check_minimum(vm).map_err(|why| immovable(vm, why)));
+        if let Some(Ok(())) = eviction {
             // `Mover::plan_clearing` stops it.
             self.projected = self.projected.without(&[Victim::ContainerVm(id)]);
             return MoveAttempt::NotNeeded;
@@ -130,6 +128,10 @@ impl<'a> Round<'a> {
         let name = self.fleet.host(host).map_or("", |host| host.facts.name.as_str());
         let reason = MigrationReason::new(Cause::Drain, format!("{name} is being drained"));
         let attempt = self.search(id, reason, |_, other| other.id != host, |_, _| true);
+        // The search is not futile: a task that violates a rule may move to a host that is no worse.
+        if let (Some(Err(why)), MoveAttempt::Stuck(_)) = (eviction, &attempt) {
+            return MoveAttempt::Stuck(why);
+        }
         let is_final = matches!(&attempt, MoveAttempt::Stuck(Rejection::Immovable { why, .. }) if !why.is_transient() && !outlasts_stop(why));
         if !is_final || !self.projected.container(id).is_some_and(|vm| self.projected.may_evict(vm))
         {

@@ -12,7 +12,7 @@ use super::draft::awaited_server;
 
 use super::draft::{
     DraftPlan, OpenItem, OpenPlan, VmAgeOrder, VmClass, has_arrived, has_left, is_reflected,
-    is_unplaced, order_of, recorded_refusal,
+    is_unplaced, lowest_new_victim, order_of, recorded_refusal,
 };
 use super::fair::FairQueue;
 use super::parked::Parked;
@@ -100,7 +100,10 @@ impl Planner {
             let fleet = Arc::clone(fleet);
             match fleet.container(order.1) {
                 Some(vm) if is_unplaced(vm) && !self.busy.contains_key(&vm.id) => {
-                    if fleet.awaits_disks(vm.id) {
+                    if draft.has_refused_restart && !fleet.is_recovering(vm.id) {
+                        self.push(vm, waiting);
+                        break;
+                    } else if fleet.awaits_disks(vm.id) {
                         self.dependents.insert(vm.id, waiting.since);
                         self.retry_next_in_class(waiting.class.as_ref());
                     } else if let Some(server) = awaited_server(&fleet, vm) {
@@ -247,7 +250,7 @@ impl Planner {
                 self.requeue_triggers.note_usage_drop(older.endpoint());
             }
             if let Some(vm) = vm.filter(|vm| has_arrived(&before, fleet, vm)) {
-                self.requeue_triggers.note_victim(vm.spec.demand.priority);
+                self.requeue_triggers.note_victim(lowest_new_victim(fleet, vm));
             }
             // A refusal that was planned before such a change can still be recorded after it.
             if self.parked_in.contains_key(&id)
@@ -384,8 +387,8 @@ impl Planner {
     }
 
     fn finish(&mut self, draft: DraftPlan) -> Plan {
-        let DraftPlan { number, fleet, items, refusals, more, disagreements, is_barrier, .. } =
-            draft;
+        let is_barrier = draft.is_barrier || draft.has_refused_restart;
+        let DraftPlan { number, fleet, items, refusals, more, disagreements, .. } = draft;
         let plan = Plan {
             number,
             planned_at: fleet.index(),

@@ -175,7 +175,11 @@ impl Planner {
         let (place, victims) = index.displace(query).filter(|(place, _)| {
             self.preemptions.may_begin(place.host) && !draft.displaces_on(place.host)
         })?;
-        Some((Decision::Displace { host: place.host, victims }, index.take(query, &place)))
+        // Its reservation may be on another host, so the ticket holds all the capacity.
+        let holds_quota = query.holds_quota || query.instead_of.is_some();
+        let ticket =
+            index.take(&PlacementQuery { instead_of: None, holds_quota, ..*query }, &place);
+        Some((Decision::Displace { host: place.host, victims }, ticket))
     }
 
     /// Starts the container VM on the best host for which the state machine would accept the
@@ -314,6 +318,8 @@ impl Planner {
         since: u64,
     ) {
         draft.is_barrier |= is_barrier(&draft.fleet, vm, &decision);
+        draft.has_refused_restart |=
+            matches!(decision, Decision::Nowhere(_)) && draft.fleet.is_recovering(vm.id);
         let item = PlaceItem { container: vm.id, decision };
         draft.note(&item);
         self.busy.insert(vm.id, draft.number);

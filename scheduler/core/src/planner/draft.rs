@@ -8,8 +8,8 @@ use crate::placement::{PlacementQuery, Ticket, explain, explain_briefly};
 use berth_model::command::{Decision, PlaceItem};
 use berth_model::service::{SLOT_LABEL, TASK_ID_LABEL, TASK_NAME_LABEL};
 use berth_model::{
-    ClusterId, ContainerId, ContainerVm, DatastoreId, Demand, EndpointId, Explanation, HostId,
-    ImageId, Placement, Rejection, Reservation, ReservationId, Victim, VmState,
+    Admission, ClusterId, ContainerId, ContainerVm, DatastoreId, Demand, EndpointId, Explanation,
+    HostId, ImageId, Placement, Rejection, Reservation, ReservationId, Victim, VmState,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -129,6 +129,20 @@ pub(super) fn has_arrived(older: &Fleet, newer: &Fleet, vm: &ContainerVm) -> boo
         || vm.is_serving() && !before.is_some_and(ContainerVm::is_serving)
 }
 
+/// Returns the lowest priority that may be preempted because the container VM has arrived. A request that
+/// admission control has refused may now lack capacity on the VM's host, and then preempt any VM there.
+pub(super) fn lowest_new_victim(fleet: &Fleet, vm: &ContainerVm) -> i16 {
+    let host = vm.state.charged().and_then(|(id, _)| fleet.host(id)).filter(|host| {
+        let policy = fleet.cluster(host.cluster).map(|it| &it.policy);
+        policy.is_some_and(|it| it.preemption && it.admission != Admission::Off)
+    });
+    let others = host.into_iter().flat_map(|host| {
+        let reserved = fleet.reservations_on(host.id).map(|it| &it.wish.demand);
+        fleet.placed_on(host.id).map(|it| &it.spec.demand).chain(reserved)
+    });
+    others.map(|it| it.priority).fold(vm.spec.demand.priority, i16::min)
+}
+
 /// A batch of placement decisions that the planner is still building.
 pub(super) struct DraftPlan {
     pub number: u64,
@@ -141,6 +155,9 @@ pub(super) struct DraftPlan {
     /// True if the plan's last decision frees capacity in a way that the placement index cannot
     /// predict. No further decision may be made until the plan's outcome is known.
     pub is_barrier: bool,
+    /// A refused restart lets the next VM of the restart queue start. Until the plan's outcome is known,
+    /// only other restarts are decided, so that nothing else takes the room of that VM.
+    pub has_refused_restart: bool,
     /// For each cluster, the host on which its restart plan restarts each container VM. Computed
     /// when the first failover from that cluster is decided.
     restart_targets: BTreeMap<ClusterId, BTreeMap<ContainerId, HostId>>,
@@ -163,6 +180,7 @@ impl DraftPlan {
             more: false,
             disagreements: Vec::new(),
             is_barrier: false,
+            has_refused_restart: false,
             restart_targets: BTreeMap::new(),
             explained: BTreeMap::new(),
             affinity_groups: None,

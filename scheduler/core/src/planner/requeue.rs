@@ -144,8 +144,8 @@ impl RequeueTriggers {
         self.highest_priority = self.highest_priority.max(Some(priority));
     }
 
-    /// Records the priority of a newly placed container VM. Triggers a retry of refused requests if
-    /// any of them has a higher priority and so could preempt that VM.
+    /// Records the priority of a new candidate for preemption. Triggers a retry of refused requests if
+    /// any of them has a higher priority and so could preempt it.
     pub fn note_victim(&mut self, priority: i16) {
         if Some(priority) < self.highest_priority {
             // A preemption also frees quota.

@@ -27,6 +27,10 @@ const FULL_EXPLANATIONS: RangeInclusive<usize> = 4..=64;
 /// it this many items, on this many hosts in all.
 const FAILOVER_REFUSALS_MAX: (usize, u64) = (8, 16_384);
 
+/// Admission control plans restarts in an order that depends on the IDs, so it can refuse one of several
+/// equal items. A dry run of up to this many items tries each, as the real request does.
+const EXACT_ITEMS_MAX: usize = FAILOVER_REFUSALS_MAX.0;
+
 /// A placement that was found and is counted in the placement index.
 struct FoundPlacement {
     item: u32,
@@ -261,7 +265,9 @@ impl<R> PlacementWorker<R> {
                         break;
                     }
                     if let hosts @ 1.. = index.failover_refusals().saturating_sub(before) {
-                        refused.insert(class_of(job, request));
+                        if job.request.items.len() > EXACT_ITEMS_MAX {
+                            refused.insert(class_of(job, request));
+                        }
                         (costly_items, costly_hosts) = (costly_items + 1, costly_hosts + hosts);
                     }
                 }

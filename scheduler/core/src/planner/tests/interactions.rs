@@ -1,7 +1,7 @@
 //! Tests of feature interactions in the planner. The swarm simulation found each of these cases.
 
 use super::*;
-use berth_model::{Admission, FeatureLevel, PlacementSpec};
+use berth_model::{Admission, ContainerSpec, FeatureLevel, Placement, PlacementSpec};
 use berth_wire::planted::{self, Bug};
 
 /// Container VMs 1 and 2 run on hosts 1 and 2 under a spread rule, and host 1 is lost. Host 3 is
@@ -68,4 +68,68 @@ fn no_preemption_if_admission_control_refuses_start() {
     wait(&mut scenario.cell, 3, cpus(12));
     let planned = scenario.step();
     assert!(planned.starts_with("vm-3: 0 of 2 hosts fit"), "{planned}");
+}
+
+#[test]
+fn preemptor_with_a_reservation_on_another_host_holds_the_freed_capacity() {
+    let mut scenario = Scenario::of(Cell::guarded(2));
+    let cell = &mut scenario.cell;
+    cell.raise_level(FeatureLevel::NEWEST);
+    allow_preemption(cell);
+    let urgent = Demand { priority: 9, ..cpus(12) };
+    let held = PlacementSpec { demand: urgent.clone(), ..placement_spec("") };
+    cell.reserve(1, held, Placement { delta: Some(store_id(100)), ..on(2) }).unwrap();
+    let CommandBody::CreateContainer(mut new) = new_container(1, spec(urgent)) else {
+        unreachable!("a create")
+    };
+    new.reservation = Some(reservation_id(1));
+    cell.apply(CommandBody::CreateContainer(new)).unwrap();
+    cell.place(1, Decision::Datastore(store_id(100))).unwrap();
+    cell.create(2, 100, cpus(8));
+    cell.run(2, 1);
+    cell.apply(CommandBody::SetMaintenance { host: host_id(2), maintenance: true }).unwrap();
+    cell.apply(CommandBody::StartContainer { id: vm_id(1) }).unwrap();
+    assert_eq!(scenario.step(), "vm-1: on host 1 vm-2 give way\n");
+    wait(&mut scenario.cell, 3, cpus(8));
+    scenario.step();
+    assert_eq!(scenario.cell.state_name(3), "waiting");
+}
+
+#[test]
+fn vm_refused_by_admission_control_preempts_once_its_host_is_full() {
+    let mut scenario = Scenario::of(Cell::guarded(1));
+    allow_preemption(&mut scenario.cell);
+    let policy = scenario.cell.fleet.cluster(CLUSTER).unwrap().policy.clone();
+    let admission = Admission::Percentage { cpu: Permille(250), memory: Permille(250) };
+    let policy = ClusterPolicy { admission, ..policy };
+    scenario.cell.apply(CommandBody::SetPolicy { cluster: CLUSTER, policy }).unwrap();
+    scenario.cell.create(1, 100, cpus(8));
+    scenario.cell.run(1, 1);
+    wait(&mut scenario.cell, 2, Demand { priority: 2, ..cpus(6) });
+    assert!(scenario.step().contains("1 refused by admission"));
+    wait(&mut scenario.cell, 3, Demand { priority: 2, ..cpus(4) });
+    assert!(scenario.step().contains("vm-3: host 1"));
+    assert_eq!(scenario.step(), "vm-2: on host 1 vm-1 give way\n");
+}
+
+#[test]
+fn refused_restart_passes_its_turn_to_the_restart_queue_before_other_vms() {
+    let mut scenario = Scenario::of(Cell::guarded(2));
+    let cell = &mut scenario.cell;
+    cell.change_availability(|policy| policy.restarts_per_host = 1);
+    for (n, label, scope) in [(1, "app=db", Scope::Host), (2, "app=web", Scope::Cluster)] {
+        cell.apply(rule(n, label, RuleKind::Apart { scope, unless_same: None })).unwrap();
+    }
+    for (n, label, priority) in [(1, "app=db", 9), (2, "app=web", 0), (3, "app=web", -1)] {
+        let spec = spec(Demand { priority, ..demand() });
+        cell.create_spec(n, 100, ContainerSpec { labels: labels(label), ..spec });
+    }
+    cell.run(1, 1);
+    cell.run(2, 1);
+    cell.run_labelled(4, 2, 100, "app=db");
+    cell.apply(CommandBody::StartContainer { id: vm_id(3) }).unwrap();
+    cell.lose(1);
+    assert_eq!(cell.state_name(2), "exited");
+    while !scenario.step().is_empty() {}
+    assert_eq!([2, 3].map(|n| scenario.cell.state_name(n)), ["starting", "waiting"]);
 }

@@ -3,8 +3,9 @@
 use super::*;
 use crate::whatif::protection::{Outcome, assess};
 use crate::whatif::{PlannedOperation, Preview, preview};
-use berth_model::Scope;
+use berth_model::placement::rule::HostSelector;
 use berth_model::rolling::{RollingOptions, RollingStep};
+use berth_model::{RuleKind, Scope};
 use std::sync::Arc;
 
 fn after_host_loss(driver: &Driver) -> Outcome {
@@ -66,6 +67,20 @@ fn drain_stops_a_task_that_is_limited_per_host_only_if_its_service_can_spare_it(
         driver.run(60_000);
         assert_eq!((driver.status().ready, driver.tasks_created), (3, 3));
     }
+}
+
+#[test]
+fn drain_moves_a_task_that_is_limited_per_host_to_a_host_that_violates_a_rule_no_worse() {
+    let mut template = template(1, "app=web");
+    template.placement.max_per_host = Some(1);
+    let mut driver =
+        Driver::new(2).deploy(ServiceSpec { min_ready: Some(2), ..service_spec(2, template) });
+    driver.cell.host(3, Cell::mobile_facts(3));
+    let within = HostSelector { names: ["host-2".to_owned()].into(), ..Default::default() };
+    driver.apply(rule(1, "app=web", RuleKind::Hosts { within, not: false })).unwrap();
+    driver.apply(CommandBody::DrainHost { host: host_id(1) }).unwrap();
+    driver.run(60_000);
+    assert_eq!((driver.per_host(), driver.fewest_ready), (vec![0, 1, 1], 2));
 }
 
 #[test]

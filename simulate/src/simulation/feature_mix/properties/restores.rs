@@ -6,10 +6,12 @@ use berth_model::command::CommandBody;
 use berth_model::recovery::FoundDisk;
 use berth_model::report::FoundVm;
 use berth_model::{
-    ContainerVm, DatastoreId, EndpointId, Exit, Fact, Host, HostId, Timestamp, VmState, VolumeState,
+    ContainerId, ContainerVm, DatastoreId, EndpointId, Exit, Fact, Host, HostId, Timestamp,
+    VmState, VolumeState,
 };
 use berth_scheduler::Fleet;
 use berth_scheduler::assignment::run_order;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// The controllers get this many ticks, with long pauses, to do harm.
@@ -38,8 +40,11 @@ pub fn restore_older_backup(cell: &mut Cell, backup: &Fleet) -> Result<(), Viola
     }
     hosts.iter().try_for_each(|host| report_ended_runs(cell, &truth, host.id))?;
     cell.count("restores");
+    // A higher priority of the backup may preempt a run, as it could in any cell.
+    let mut preempted = BTreeSet::new();
     for tick in 0..TICKS {
-        hosts.iter().try_for_each(|host| check(&cell.fleet, &truth, backup, host))?;
+        preempted.extend(cell.fleet.containers().filter(|it| it.displaced).map(|it| it.id));
+        hosts.iter().try_for_each(|host| check(&cell.fleet, &truth, backup, host, &preempted))?;
         cell.now += if tick % 4 == 3 { 700_000 } else { 0 };
         cell.tick()?;
     }
@@ -93,7 +98,13 @@ fn report_ended_runs(cell: &mut Cell, truth: &Fleet, host: HostId) -> Result<(),
 }
 
 /// Checks the runs and volumes of one host that are newer than the backup.
-fn check(fleet: &Fleet, truth: &Fleet, backup: &Fleet, host: &Host) -> Result<(), Violation> {
+fn check(
+    fleet: &Fleet,
+    truth: &Fleet,
+    backup: &Fleet,
+    host: &Host,
+    preempted: &BTreeSet<ContainerId>,
+) -> Result<(), Violation> {
     // A file server stops when it is idle, and starts again for its next client.
     for vm in running_on(truth, host.id).filter(|vm| !vm.is_system_vm()) {
         let is_as_it_was = |fleet: &Fleet| {
@@ -103,7 +114,7 @@ fn check(fleet: &Fleet, truth: &Fleet, backup: &Fleet, host: &Host) -> Result<()
         let is_older = backup.container(vm.id).is_some_and(|it| {
             (it.epoch, it.last_host, it.datastore) == (vm.epoch, vm.last_host, vm.datastore)
         });
-        if !is_older && !is_as_it_was(fleet) {
+        if !is_older && !preempted.contains(&vm.id) && !is_as_it_was(fleet) {
             let state = fleet.container(vm.id).map(|it| &it.state);
             return Err(format!(
                 "restore: {} ran on {}, and is now {state:?}",
