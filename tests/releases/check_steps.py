@@ -73,11 +73,11 @@ def tests(arguments: str, context: Context) -> Counts:
     return {"test runs": total(r"(?:tests? run:|^ ) (\d+) passed", output) if is_counted else 1}
 
 
-def seeds(example: str, batch: int, context: Context) -> Counts:
+def seeds(batch: int, context: Context) -> Counts:
     count = SEEDS // SEED_BATCHES
-    output = run("cargo", "run", "--release", "--package=berth-simulate", f"--example={example}", "--",
+    output = run("cargo", "run", "--release", "--package=berth-simulate", "--example=seeds", "--",
                  str(context.first_seed + batch * count), str(count))
-    return {"seeds": total(r"^(?:0 of )?(\d+) seeds(?: failed|,)", output)}
+    return {"seeds": total(r"^(\d+) seeds,", output)}
 
 
 def fixtures(context: Context) -> dict[str, str]:
@@ -124,11 +124,10 @@ def benchmarks(context: Context) -> Counts:
 def steps(shares: int) -> list[Step]:
     """Returns all checks. The likeliest failures come first."""
     full = "`cargo xtask test --full`, with the rolling upgrade"
-    simulations = {"feature_mix": "The feature-mix simulation", "seeds": "The cell simulation"}
+    simulations = "The simulations of the scheduler group, outages and the feature mix"
     return [
         Step("lint", "`cargo xtask lint`, with the dashboards' schema", partial(xtask, "lint")),
-        *(Step(f"{example.replace('_', '-')}-{batch + 1}", row, partial(seeds, example, batch))
-          for example, row in simulations.items() for batch in range(SEED_BATCHES)),
+        *(Step(f"seeds-{batch + 1}", simulations, partial(seeds, batch)) for batch in range(SEED_BATCHES)),
         Step("test", full, partial(tests, "")),
         *(Step(f"share-{number}", full, partial(tests, f"--share {number}")) for number in range(1, shares + 1)),
         *(Step(f"suite-{name}", row, partial(suite, name)) for name, row in SUITES.items()),
