@@ -27,8 +27,8 @@ use berth_model::rejection::NameKind;
 use berth_model::replaced_disk::HAS_DELTA_LABEL;
 use berth_model::{
     CommandBody, ContainerId, ContainerSpec, ContainerVm, EndpointId, Epoch, Extension,
-    FeatureLevel, FoundVm, HostId, Incarnation, Nic, NumaNodes, Record, Rejection, Restarts,
-    Setting, Timestamp, VmState,
+    FeatureLevel, FoundVm, Health, HostId, Incarnation, Nic, NumaNodes, Record, Rejection,
+    Restarts, Setting, Timestamp, VmState,
 };
 use imbl::{OrdMap, OrdSet};
 use std::collections::BTreeMap;
@@ -302,7 +302,12 @@ impl Fleet {
         // replaced since the backup.
         let trusts_report = self.feature_level >= FeatureLevel::AVAILABILITY
             && self.datastore(found.datastore).is_some();
+        let has_safeguards = self.has_safeguards();
         self.change_container(at, id, |vm| {
+            // A service would stop the newer run because of an earlier run's failed checks.
+            if has_safeguards && vm.epoch < found.epoch && vm.health == Some(Health::Unhealthy) {
+                vm.health = Some(Health::Starting);
+            }
             vm.state = state;
             vm.epoch = found.epoch;
             vm.datastore = vm.datastore.filter(|_| !trusts_report).or(Some(found.datastore));

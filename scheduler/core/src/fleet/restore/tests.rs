@@ -9,8 +9,9 @@ use berth_model::command::{CommandBody, Decision};
 use berth_model::recovery::{FoundDisk, Hold, RecoveryCommand};
 use berth_model::replaced_disk::{HAS_DELTA_LABEL, KEEP_EPOCH};
 use berth_model::{
-    Bytes, ContainerSpec, DatastoreFault, Epoch, Exit, Fact, FeatureLevel, FoundVm, HostFacts,
-    ImageId, Incarnation, Record, RestartPolicy, Timestamp, VmState, Volume, VolumePlace,
+    Bytes, ContainerSpec, DatastoreFault, Epoch, Exit, Fact, FeatureLevel, FoundVm, Health,
+    HealthCheck, HostFacts, ImageId, Incarnation, Record, RestartPolicy, Timestamp, VmState,
+    Volume, VolumePlace,
 };
 
 /// Three hosts with the shared datastore 100 and the local ones 101 to 103.
@@ -272,6 +273,29 @@ fn delta_disk_that_a_failover_replaces_is_kept_and_can_be_used_again() {
     apply(&mut cell, back).unwrap();
     assert_eq!(cell.fleet.datastore_of(&vm()), Some(store_id(101)));
     assert_eq!(kept(&cell), [store_id(100)]);
+}
+
+#[test]
+fn newer_run_is_not_unhealthy_because_the_run_of_the_backup_was() {
+    let mut cell = cell();
+    let health = Some(Box::new(HealthCheck {
+        command: vec!["true".to_owned()],
+        interval_ms: 1000,
+        timeout_ms: 1000,
+        start_period_ms: 0,
+        start_interval_ms: 1000,
+        retries: 1,
+    }));
+    cell.create_spec(1, 100, ContainerSpec { health, ..spec(demand()) });
+    start(&mut cell, 1);
+    let (container, datastore) = (vm_id(1), store_id(100));
+    cell.observe(1, Fact::VmChecked { container, epoch: Epoch(1), health: Health::Unhealthy });
+    let run = run_order(&cell.fleet, host_id(1), cell.fleet.container(container).unwrap()).unwrap();
+    restore(&mut cell);
+    let started_at = Some(Timestamp(5));
+    let found = FoundVm { container, epoch: Epoch(2), datastore, started_at, run };
+    cell.observe(1, Fact::VmFound(Box::new(found)));
+    assert_eq!(cell.fleet.container(container).unwrap().health, Some(Health::Starting));
 }
 
 #[test]

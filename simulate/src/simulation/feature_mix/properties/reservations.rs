@@ -51,10 +51,13 @@ pub fn convert(cell: &mut Cell, held: &Reservation) -> Result<Option<ContainerId
     Ok(Some(id))
 }
 
-/// Returns whether the reservation still exists unchanged. It may have been preempted since the
-/// caller read it.
+/// Returns whether the reservation still exists unchanged, on a host with the labels that it requires.
+/// It may have been preempted since the caller read it.
 fn is_unchanged(cell: &Cell, held: &Reservation) -> bool {
+    let labels = cell.fleet.host(held.place.host).map(|host| &host.facts.labels);
+    let has_label = |(name, value)| labels.and_then(|it| it.get(name)) == Some(value);
     cell.fleet.reservation(held.id) == Some(held)
+        && held.wish.demand.host_labels.iter().all(has_label)
 }
 
 /// Removes a container VM's pins to a host and a datastore. The oracle then expects the VM to fail

@@ -68,7 +68,11 @@ fn answer_roll_call(cell: &mut Cell, truth: &Fleet, host: &Host) -> Result<(), V
         let (datastore, run) = (vm.datastore?, run_order(truth, host.id, vm)?);
         Some(Fact::VmFound(Box::new(FoundVm { container, epoch, datastore, started_at, run })))
     });
-    let facts = found.chain([Fact::RollAnswered]).collect();
+    let checks = running_on(truth, host.id).filter_map(|vm| {
+        let health = vm.health.filter(|it| *it != berth_model::Health::Starting)?;
+        Some(Fact::VmChecked { container: vm.id, epoch: vm.epoch, health })
+    });
+    let facts = found.chain(checks).chain([Fact::RollAnswered]).collect();
     cell.apply(CommandBody::Observe { host: host.id, facts }).map(drop)
 }
 
