@@ -175,7 +175,7 @@ impl Planner {
         let (place, victims) = index.displace(query).filter(|(place, _)| {
             self.preemptions.may_begin(place.host) && !draft.displaces_on(place.host)
         })?;
-        // Its reservation may be on another host, so the ticket holds all the capacity.
+        // The VM may have a reservation on another host, so the ticket holds all the capacity.
         let holds_quota = query.holds_quota || query.instead_of.is_some();
         let ticket =
             index.take(&PlacementQuery { instead_of: None, holds_quota, ..*query }, &place);
