@@ -251,7 +251,10 @@ fn services_and_volumes_of_previous_release_keep_running_through_a_rolling_upgra
         1,
         &format!("berth cell show -o json | grep 'feature_level.: {}'", FeatureLevel::NEWEST.0),
     );
-    cell.until(1, "berth status");
+    cell.ok(1, "berth ca share");
+    for n in 1..=3 {
+        cell.until(n, "berth status");
+    }
 
     claim("a guest of the previous release migrates live, and its volume has a snapshot taken");
     cell.ok(1, "berth migrate db; berth volume snapshot db");
