@@ -110,6 +110,10 @@ impl Planner {
             .or_else(|| index.decide_at_home(&as_new?))
             .or_else(|| index.decide_at_home(query))
             .or_else(|| index.decide_last_resort(query))?;
+        let spares = draft.spares_kept_places(&self.open, vm);
+        if !spares(best.host) {
+            return index.decide_among(query, spares);
+        }
         let planned = draft.restart_target(&self.open, vm).filter(|host| *host != best.host);
         planned.and_then(|host| index.decide_among(query, |id| id == host)).or(Some(best))
     }
@@ -168,12 +172,14 @@ impl Planner {
         &mut self,
         vm: &ContainerVm,
         query: &PlacementQuery<'_>,
-        draft: &DraftPlan,
+        draft: &mut DraftPlan,
     ) -> Option<(Decision, Ticket)> {
         let may_preempt = vm.datastore.is_some() && draft.fleet.may_preempt(vm);
         let index = self.index.as_mut().filter(|_| may_preempt)?;
         let (place, victims) = index.displace(query).filter(|(place, _)| {
-            self.preemptions.may_begin(place.host) && !draft.displaces_on(place.host)
+            self.preemptions.may_begin(place.host)
+                && !draft.displaces_on(place.host)
+                && draft.spares_kept_places(&self.open, vm)(place.host)
         })?;
         // The VM may have a reservation on another host, so the ticket holds all the capacity.
         let holds_quota = query.holds_quota || query.instead_of.is_some();
@@ -191,8 +197,9 @@ impl Planner {
         draft: &mut DraftPlan,
     ) -> Option<(Decision, Ticket)> {
         self.refresh();
+        let spares = draft.spares_kept_places(&self.open, vm);
         let ahead = draft.ahead(&self.open);
-        let accepts = |host| affinity_groups::takes_all(ahead, host, &[vm.id]);
+        let accepts = |host| spares(host) && affinity_groups::takes_all(ahead, host, &[vm.id]);
         let index = self.index.as_mut()?;
         let place = index
             .decide_among(query, accepts)
@@ -218,8 +225,10 @@ impl Planner {
         let Some(index) = &mut self.index else { return };
         let (query, mut place) = (PlacementQuery::of_container(&fleet, vm), best);
         if members.len() > 1 {
+            let spares = draft.spares_kept_places(&self.open, vm);
             let ahead = draft.ahead(&self.open);
-            let takes_all = |host| affinity_groups::takes_all(ahead, host, &members);
+            let takes_all =
+                |host| spares(host) && affinity_groups::takes_all(ahead, host, &members);
             if !takes_all(place.host) {
                 place = index.decide_among(&query, takes_all).unwrap_or(place);
             }
@@ -240,6 +249,7 @@ impl Planner {
                 && draft.items.len() < ITEMS_MAX
                 && let Some(index) = &mut self.index
                 && let Some(place) = index.decide(&query)
+                && draft.spares_kept_places(&self.open, other)(place.host)
             {
                 let ticket = index.take(&query, &place);
                 self.add(

@@ -168,6 +168,8 @@ pub(super) struct DraftPlan {
     /// Copy of the fleet with all proposed, uncommitted plans applied. Built on demand, to explain
     /// a refusal or to place an affinity group.
     ahead: Option<Fleet>,
+    /// The result of [`Fleet::with_kept_places`] on `ahead`, and the priority for which it was built.
+    kept: Option<(i16, Option<Arc<Fleet>>)>,
 }
 
 impl DraftPlan {
@@ -185,6 +187,7 @@ impl DraftPlan {
             explained: BTreeMap::new(),
             affinity_groups: None,
             ahead: None,
+            kept: None,
         }
     }
 
@@ -207,6 +210,50 @@ impl DraftPlan {
             // fleet.
             let _ = ahead.place_at(ahead.index(), item.clone());
         }
+        if self.fleet.is_recovering(item.container) {
+            self.kept = None;
+        } else if let Some(kept) = self.kept.as_mut().and_then(|it| it.1.as_mut()) {
+            let index = kept.index();
+            let _ = Arc::make_mut(kept).place_at(index, item.clone());
+        }
+    }
+
+    /// Returns the fleet in which lost VMs keep their places against `vm`, if any of them do.
+    fn kept(&mut self, open: &BTreeMap<u64, OpenPlan>, vm: &ContainerVm) -> Option<Arc<Fleet>> {
+        let (fleet, priority) = (&self.fleet, vm.spec.demand.priority);
+        let has_place = fleet.is_recovering(vm.id)
+            || vm.reservation.is_some_and(|id| fleet.reservation(id).is_some());
+        if has_place
+            || fleet.recovering_count() == 0
+            || !fleet
+                .matched(vm.endpoint(), vm.labels())
+                .required
+                .iter()
+                .any(|it| it.limits_sharing())
+        {
+            return None;
+        }
+        if self.kept.as_ref().is_none_or(|it| it.0 != priority) {
+            self.kept = Some((priority, self.ahead(open).with_kept_places(priority).map(Arc::new)));
+        }
+        self.kept.as_ref()?.1.clone()
+    }
+
+    /// Returns a filter that refuses the hosts on which `vm` would take the place of a lost VM.
+    pub fn spares_kept_places<'a>(
+        &mut self,
+        open: &BTreeMap<u64, OpenPlan>,
+        vm: &'a ContainerVm,
+    ) -> impl Fn(HostId) -> bool + use<'a> {
+        let kept = self.kept(open, vm).map(|it| (it.matched(vm.endpoint(), vm.labels()), it));
+        move |host| {
+            let Some((matched, fleet)) = &kept else { return true };
+            let request = PlacementQuery::of_container(fleet, vm).admission_request(matched);
+            let mut rules = matched.required.iter().filter(|it| it.limits_sharing());
+            fleet
+                .host(host)
+                .is_some_and(|host| rules.all(|it| fleet.breaks_on(host, it, &request) == 0))
+        }
     }
 
     pub fn explain(
@@ -215,7 +262,8 @@ impl DraftPlan {
         vm: &ContainerVm,
         is_terse: bool,
     ) -> Explanation {
-        let ahead = self.ahead(open);
+        let kept = self.kept(open, vm);
+        let ahead = kept.as_deref().unwrap_or_else(|| self.ahead(open));
         let query = PlacementQuery::of_container(ahead, vm);
         if is_terse {
             explain_briefly(ahead, &query)

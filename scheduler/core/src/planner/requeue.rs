@@ -140,6 +140,11 @@ impl RequeueTriggers {
         self.quotas.insert(endpoint, self.clock);
     }
 
+    /// Records that a lost container VM no longer keeps its place under placement rules.
+    pub fn note_freed_place(&mut self) {
+        self.mark(ChangeKinds::GROUPS);
+    }
+
     pub fn note_refusal(&mut self, priority: i16) {
         self.highest_priority = self.highest_priority.max(Some(priority));
     }

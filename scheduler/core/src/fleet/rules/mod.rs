@@ -23,6 +23,7 @@ mod check;
 mod counts;
 mod evaluate;
 mod group;
+mod kept_places;
 mod levels;
 mod rule_index;
 mod violations;

@@ -133,3 +133,48 @@ fn refused_restart_passes_its_turn_to_the_restart_queue_before_other_vms() {
     while !scenario.step().is_empty() {}
     assert_eq!([2, 3].map(|n| scenario.cell.state_name(n)), ["starting", "waiting"]);
 }
+
+/// VM 2 is in the restart queue behind VM 1. VM 3 waits with this priority. The rule selects VMs 2 and 3.
+fn queued_restart(kind: RuleKind, priority: i16) -> Scenario {
+    let mut scenario = Scenario::of(Cell::guarded(2));
+    let cell = &mut scenario.cell;
+    cell.apply(rule(1, "app=web", kind)).unwrap();
+    for (n, label, priority) in [(1, "app=db", 9), (2, "app=web", 0), (3, "app=web", priority)] {
+        let spec = spec(Demand { priority, ..demand() });
+        cell.create_spec(n, 100, ContainerSpec { labels: labels(label), ..spec });
+    }
+    cell.run(1, 1);
+    cell.run(2, 1);
+    cell.apply(CommandBody::StartContainer { id: vm_id(3) }).unwrap();
+    cell.lose(1);
+    while !scenario.step().is_empty() {}
+    assert_eq!([1, 2].map(|n| scenario.cell.state_name(n)), ["starting", "exited"]);
+    scenario
+}
+
+#[test]
+fn queued_restart_keeps_its_place_under_rules_unless_another_vm_has_a_higher_priority() {
+    let apart = || RuleKind::Apart { scope: Scope::Cluster, unless_same: None };
+    let at_most = |count| RuleKind::AtMost { scope: Scope::Cluster, count };
+    for (kind, priority, expected) in [
+        (apart(), -1, "waiting"),
+        (apart(), 0, "waiting"),
+        (apart(), 1, "starting"),
+        (at_most(1), 0, "waiting"),
+        (at_most(2), 0, "starting"),
+        (RuleKind::Apart { scope: Scope::Host, unless_same: None }, 0, "starting"),
+    ] {
+        let state = queued_restart(kind.clone(), priority).cell.state_name(3);
+        assert_eq!(state, expected, "{kind:?} at priority {priority}");
+    }
+}
+
+#[test]
+fn kept_place_is_explained_by_its_rule_and_freed_when_the_lost_vm_is_stopped() {
+    let mut scenario = queued_restart(RuleKind::AtMost { scope: Scope::Cluster, count: 1 }, 0);
+    let refusal =
+        crate::planner::draft::recorded_refusal(scenario.cell.fleet.container(vm_id(3)).unwrap());
+    assert_eq!(refusal.unwrap().refused.get(&berth_model::Filter::Rules), Some(&1));
+    scenario.cell.apply(CommandBody::StopContainer { id: vm_id(2), order: None }).unwrap();
+    assert_eq!(scenario.step(), "vm-3: host 2 epoch 1\n");
+}

@@ -1,0 +1,49 @@
+//! The places that lost container VMs keep under `apart`, `at-most` and `away` rules.
+//!
+//! Rules do not count a VM in the restart queue, because it has no host. If another VM took its place
+//! in a fault domain or cluster, the rule could refuse the restart. The planner therefore checks other
+//! VMs against a copy of the fleet that counts each lost VM on its lost host.
+
+use super::counts::Way;
+use super::{MatchedRules, RuleMatch};
+use crate::fleet::Fleet;
+use berth_model::{ContainerVm, RuleKind, Scope, VmState};
+
+impl RuleMatch {
+    /// Whether the rule limits how many VMs share a host, fault domain or cluster.
+    pub(crate) fn limits_sharing(&self) -> bool {
+        use RuleKind::{Apart, AtMost, Away};
+        matches!(self.kind(), Apart { .. } | AtMost { .. } | Away { .. })
+            && self.scope() != Some(&Scope::Datastore)
+    }
+}
+
+impl Fleet {
+    /// Whether the VM was lost with its host, and its restart has not been placed or refused.
+    pub(crate) fn keeps_place(&self, vm: &ContainerVm) -> bool {
+        matches!(vm.state, VmState::Exited { .. } | VmState::Waiting { refused: None, .. })
+            && self.is_recovering(vm.id)
+    }
+
+    /// Returns a copy whose rules count the lost VMs of at least this priority, or `None` if no rule
+    /// limits such a VM.
+    pub(crate) fn with_kept_places(&self, priority: i16) -> Option<Fleet> {
+        let mut copy = None;
+        for vm in self.recovering().filter(|it| it.spec.demand.priority >= priority) {
+            let mut required = self.matched(vm.endpoint(), vm.labels()).required;
+            required.retain(RuleMatch::limits_sharing);
+            if !required.is_empty()
+                && self.keeps_place(vm)
+                && let Some((incident, _)) = self.casualty(vm.id)
+            {
+                let matched = MatchedRules { required, preferred: Vec::new() };
+                copy.get_or_insert_with(|| self.clone()).count_on_host(
+                    &matched,
+                    incident.host,
+                    Way::In,
+                );
+            }
+        }
+        copy
+    }
+}
