@@ -249,11 +249,6 @@ impl Planner {
             if let Some(older) = before.container(id).filter(|older| has_left(older, vm)) {
                 self.requeue_triggers.note_usage_drop(older.endpoint());
             }
-            if before.container(id).is_some_and(|older| before.keeps_place(older))
-                && !vm.is_some_and(|vm| fleet.keeps_place(vm))
-            {
-                self.requeue_triggers.note_freed_place();
-            }
             if let Some(vm) = vm.filter(|vm| has_arrived(&before, fleet, vm)) {
                 self.requeue_triggers.note_victim(lowest_new_victim(fleet, vm));
             }

@@ -248,11 +248,8 @@ impl DraftPlan {
         let kept = self.kept(open, vm).map(|it| (it.matched(vm.endpoint(), vm.labels()), it));
         move |host| {
             let Some((matched, fleet)) = &kept else { return true };
-            let request = PlacementQuery::of_container(fleet, vm).admission_request(matched);
-            let mut rules = matched.required.iter().filter(|it| it.limits_sharing());
-            fleet
-                .host(host)
-                .is_some_and(|host| rules.all(|it| fleet.breaks_on(host, it, &request) == 0))
+            let query = PlacementQuery::of_container(fleet, vm);
+            fleet.is_within_limits(host, &query.admission_request(matched))
         }
     }
 

@@ -126,7 +126,7 @@ impl RequeueTriggers {
         {
             self.mark(ChangeKinds::DATASTORES);
         }
-        if has_freed || !diff.groups.is_empty() {
+        if has_freed || !diff.groups.is_empty() || newer.has_freed_kept_place(older) {
             self.mark(ChangeKinds::GROUPS);
         }
         for endpoint in diff.endpoints {
@@ -138,11 +138,6 @@ impl RequeueTriggers {
     /// retried, even if its total usage did not fall.
     pub fn note_usage_drop(&mut self, endpoint: EndpointId) {
         self.quotas.insert(endpoint, self.clock);
-    }
-
-    /// Records that a lost container VM no longer keeps its place under placement rules.
-    pub fn note_freed_place(&mut self) {
-        self.mark(ChangeKinds::GROUPS);
     }
 
     pub fn note_refusal(&mut self, priority: i16) {

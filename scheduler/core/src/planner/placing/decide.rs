@@ -80,8 +80,30 @@ fn find(
                 .or_else(|| index.decide_without(&query, earlier_victims))?
         }
     };
+    let (place, victims) = spare_kept_places(index, &query, (place, victims))?;
     let ticket = index.take(&query, &place);
     Some(FoundPlacement { item, place, victims, ticket })
+}
+
+/// Returns `best`, or another placement if it would take the place that a lost VM keeps under a rule.
+fn spare_kept_places(
+    index: &mut PlacementIndex,
+    query: &PlacementQuery<'_>,
+    best: (Placement, Vec<Victim>),
+) -> Option<(Placement, Vec<Victim>)> {
+    if index.fleet().recovering_count() == 0 {
+        return Some(best);
+    }
+    let matched = index.matched(query);
+    let request = query.admission_request(&matched);
+    if index.fleet().may_keep_place_on(best.0.host, &matched)
+        && let Some(kept) = index.projected().with_kept_places(query.demand.priority)
+        && !kept.is_within_limits(best.0.host, &request)
+    {
+        let other = index.decide_among(query, |host| kept.is_within_limits(host, &request));
+        return other.map(|place| (place, Vec::new()));
+    }
+    Some(best)
 }
 
 fn assume<R>(job: &PlacementJob<R>, found: &FoundPlacement) -> AssumedPlacement {

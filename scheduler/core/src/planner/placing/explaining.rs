@@ -153,7 +153,9 @@ impl ExplainTask {
         let index = fleet.index();
         let query = PlacementQuery::hold(endpoint, &spec).with_id(id.as_bytes());
         let assumed = before.map(|(assumed, count)| assumed.reserved_in(&fleet, count));
-        let explanation = explain_with(assumed.as_ref().unwrap_or(&fleet), &query, hosts, suggests);
+        let fleet = assumed.as_ref().unwrap_or(&fleet);
+        let kept = fleet.with_kept_places(spec.demand.priority);
+        let explanation = explain_with(kept.as_ref().unwrap_or(fleet), &query, hosts, suggests);
         Explained { number: self.number, index, explanation }
     }
 }

@@ -1,6 +1,7 @@
 //! Tests of requests that wait for capacity, and of the order in which requests are served.
 
 use super::*;
+use berth_model::{RuleKind, Scope};
 
 #[test]
 fn waiting_request_is_reserved_when_capacity_frees() {
@@ -91,4 +92,28 @@ fn higher_priority_goes_first_and_endpoints_take_turns() {
     assert_eq!(world.hosts_of("other"), [1]);
     let answer = world.answer("many").unwrap();
     assert_eq!(answer.items.iter().filter(|item| item.is_ok()).count(), 2);
+}
+
+#[test]
+fn reservation_waits_while_a_lost_vm_keeps_its_place_under_a_rule() {
+    let mut world = World { cell: Cell::guarded(2), ..World::new(1, 1) };
+    let limit = RuleKind::AtMost { scope: Scope::Cluster, count: 2 };
+    world.cell.apply(rule(1, "app=web", limit)).unwrap();
+    world.cell.run_labelled(1, 1, 100, "app=web");
+    world.cell.lose(1);
+    let wishes = vec![Arc::new(PlacementSpec { demand: small(), labels: labels("app=web") })];
+    let request = PlaceBatch { wishes: wishes.clone(), ..world.new_request(2, small()) };
+    world.submit(0, "pair", request);
+    world.run();
+    let items = world.answer("pair").unwrap().items;
+    assert!(items[0].is_ok());
+    assert_eq!(items[1].as_ref().unwrap_err().refused.get(&Filter::Rules), Some(&1));
+
+    let request = PlaceBatch { wishes, ..world.new_request(1, small()) };
+    world.wait(0, "waiting", request, 5000);
+    world.run();
+    assert!(!world.is_answered("waiting"));
+    world.cell.apply(CommandBody::StopContainer { id: vm_id(1), order: None }).unwrap();
+    world.run();
+    assert_eq!(world.hosts_of("waiting"), [2]);
 }
