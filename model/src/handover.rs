@@ -121,6 +121,7 @@ pub struct HandoverOffer {
 /// scheduler's current `RunOrder` for the VM specifies.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VmShape {
+    /// Includes a vCPU that the guest does not use.
     pub vcpus: u64,
     pub memory: Bytes,
     pub cpu_model: String,

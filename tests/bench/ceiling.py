@@ -36,7 +36,7 @@ def root_disk(setup: Setup, image: str) -> Path:
     return disk
 
 
-def qemu(setup: Setup, name: str, image: str, script: str) -> list[str]:
+def qemu(setup: Setup, name: str, image: str, script: str, vcpus: int = 1) -> list[str]:
     """Returns the command line of a VM that runs `script`, with the image mounted at /image."""
     folder = setup.work / name
     folder.mkdir(exist_ok=True)
@@ -46,10 +46,12 @@ def qemu(setup: Setup, name: str, image: str, script: str) -> list[str]:
     (folder / "ceiling").chmod(0o755)
     run("sh", "-c", 'cd "$0" && ls busybox ceiling | ./busybox cpio -o -H newc >>initramfs', folder)
     kernel = "console=ttyS0 quiet panic=-1 rdinit=/ceiling no_timer_check tsc=reliable mitigations=off init_on_alloc=0"
+    # Like berth, give TCG a second vCPU. With one, it omits the barriers that virtio needs.
+    provided = vcpus if ACCELERATOR == "kvm" else max(vcpus, 2)
     return [
         *"qemu-system-x86_64 -machine q35 -m 512 -nodefaults -no-reboot -display none -serial stdio".split(),
-        "-accel", ACCELERATOR, "-cpu", "host" if ACCELERATOR == "kvm" else "Nehalem",
-        "-kernel", f"{setup.assets}/vmlinuz", "-initrd", f"{folder}/initramfs", "-append", kernel,
+        "-accel", ACCELERATOR, "-cpu", "host" if ACCELERATOR == "kvm" else "Nehalem", "-smp", str(provided),
+        "-kernel", f"{setup.assets}/vmlinuz", "-initrd", f"{folder}/initramfs", "-append", f"{kernel} nr_cpus={vcpus}",
         "-drive", f"if=none,id=root,format=raw,readonly=on,file={root_disk(setup, image)}",
         "-device", "virtio-blk-pci,drive=root",
     ]
@@ -110,7 +112,7 @@ def disk(setup: Setup, options: Disk) -> list[float]:
            "--group_reporting --bs=1M --filename=/mnt/fio --name=read --rw=read --name=write --stonewall --rw=write "
            f"--name=randread --rw=randread {random} --name=randwrite --rw=randwrite {random}")
     script = f"/busybox mount -t ext4 /dev/vdb /image/mnt\n/busybox chroot /image {fio}"
-    output = run(*qemu(setup, "disk", "fio", script), "-smp", options.vcpus, "-object", "iothread,id=io",
+    output = run(*qemu(setup, "disk", "fio", script, options.vcpus), "-object", "iothread,id=io",
                  "-drive", f"if=none,id=volume,format={options.format},cache=none,aio={options.aio},file={path}",
                  "-device", f"virtio-blk-pci,drive=volume,{options.device}")
     jobs = [line.split(";") for line in output.splitlines() if line.startswith("3;fio")]

@@ -217,6 +217,29 @@ fn previous_cell_with_workloads() -> Machines {
     cell
 }
 
+fn host_of(cell: &Machines, name: &str) -> usize {
+    let vm = cell.ok(1, &format!("berth get container-vm {name} -o json"));
+    let vm: serde_json::Value = serde_json::from_str(&vm).expect("JSON");
+    (1..=3).find(|n| vm["host"] == format!("h{n}")).expect("a host")
+}
+
+/// Requires that machine 1 has the previous release, and that the others are upgraded.
+fn check_new_guest_migrates_to_old_host_and_back(cell: &Machines) {
+    let docker = |line: &str| cell.ok(1, &format!("docker -c berth {line}"));
+    docker("run -d --pull=never --init --name new busybox sleep 3600");
+    if host_of(cell, "new") == 1 {
+        cell.ok(1, "berth migrate new --cold --to h3");
+    }
+    let facts = "exec new cat /sys/devices/system/cpu/possible /proc/sys/kernel/random/boot_id";
+    let before = docker(facts);
+    assert_eq!(before.lines().next(), Some("0"), "the guest has one CPU");
+    for n in [1, 2] {
+        cell.ok(1, &format!("berth migrate new --to h{n}"));
+        assert_eq!((host_of(cell, "new"), &docker(facts)), (n, &before));
+    }
+    docker("rm -f new");
+}
+
 #[test]
 fn services_and_volumes_of_previous_release_keep_running_through_a_rolling_upgrade() {
     if ran_as_root() {
@@ -246,6 +269,9 @@ fn services_and_volumes_of_previous_release_keep_running_through_a_rolling_upgra
         cell.ok(n, "systemctl restart berth-{scheduler,keeper,switch,node}.service");
         cell.until(1, IS_WHOLE);
         write_through_every_host("mixed");
+        if n == 2 {
+            check_new_guest_migrates_to_old_host_and_back(&cell);
+        }
     }
     cell.until(
         1,
@@ -268,9 +294,7 @@ fn services_and_volumes_of_previous_release_keep_running_through_a_rolling_upgra
     write_through_every_host("updated");
 
     claim("the container fails over with its volume");
-    let host = cell.ok(1, "berth get container-vm db -o json");
-    let host: serde_json::Value = serde_json::from_str(&host).expect("JSON");
-    let lost = (1..=3).find(|n| host["host"] == format!("h{n}")).expect("a host");
+    let lost = host_of(&cell, "db");
     cell.cut_power(lost);
     write_through_every_host("failed-over");
 

@@ -37,7 +37,8 @@ pub fn command(
     qemu.arg("-machine")
         .arg(env_or("REAL_GUEST_MACHINE", "q35,sata=off,smbus=off,vmport=off,i8042=off,smm=off"));
     qemu.arg("-cpu").arg(env_or("REAL_GUEST_CPU", "qemu64"));
-    qemu.args(["-accel", "tcg", "-smp", "1", "-m", &memory_mib.to_string()]);
+    // The guest uses one vCPU. Without a second, TCG omits the barriers that virtio needs.
+    qemu.args(["-accel", "tcg", "-smp", "2", "-m", &memory_mib.to_string()]);
     qemu.args(["-nodefaults", "-nographic", "-no-reboot"]);
     let mut pair = |flag: &str, value: String| {
         qemu.arg(flag).arg(value);
@@ -95,7 +96,7 @@ fn kernel_command_line() -> String {
         "console=ttyS0 quiet panic=-1 no_timer_check tsc=reliable tsc_early_khz={khz} lpj={} \
          nolapic_timer noreplace-smp nokaslr mitigations=off init_on_alloc=0 audit=0 \
          lsm=landlock random.trust_cpu=on rcupdate.rcu_expedited=1 pcie_ports=compat \
-         8250.nr_uarts=1 i8042.noaux i8042.nokbd cryptomgr.notests",
+         8250.nr_uarts=1 i8042.noaux i8042.nokbd cryptomgr.notests nr_cpus=1",
         khz * 4
     )
 }

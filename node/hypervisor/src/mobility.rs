@@ -27,6 +27,12 @@ pub trait Migratable: Send + Sync {
     /// Returns whether the guest has a memory balloon device.
     async fn has_balloon(&self) -> Result<bool, MonitorError>;
 
+    /// Returns the number of the VM's vCPUs, including any that the guest does not use, or `None`
+    /// if it is always the planned number.
+    async fn vcpus(&self) -> Result<Option<u64>, MonitorError> {
+        Ok(None)
+    }
+
     /// Returns the machine model that the guest sees, or `None` if all VMs of this hypervisor have
     /// the same model.
     async fn model(&self) -> Result<Option<MachineModel>, MonitorError> {

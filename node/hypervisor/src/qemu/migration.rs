@@ -114,6 +114,10 @@ impl Migratable for QemuVm {
         Ok(devices.as_array().into_iter().flatten().any(|device| device["name"] == "balloon"))
     }
 
+    async fn vcpus(&self) -> Result<Option<u64>, MonitorError> {
+        Ok(Some(self.monitor().await?.vcpu_threads().await?.len() as u64))
+    }
+
     async fn model(&self) -> Result<Option<MachineModel>, MonitorError> {
         let monitor = self.monitor().await?;
         let get = async |path: &Value, property: &str| {

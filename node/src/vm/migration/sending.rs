@@ -160,7 +160,7 @@ async fn report_progress(
 async fn shape_of(settings: &VmSettings, machine: &dyn RunningVm) -> Result<VmShape, MonitorError> {
     let plan = settings.plan();
     Ok(VmShape {
-        vcpus: plan.vcpus,
+        vcpus: machine.vcpus().await?.unwrap_or(plan.vcpus),
         memory: plan.memory,
         numa_nodes: u16::try_from(plan.numa.len().max(1)).unwrap_or(u16::MAX),
         cpu_model: plan.cpu_model,

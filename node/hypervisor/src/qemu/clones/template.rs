@@ -36,7 +36,7 @@ use tokio::io::{BufReader, copy_buf};
 
 /// Version of the virtual hardware that templates are built with. Increment it when that hardware
 /// changes, so that existing templates are not reused.
-const LAYOUT_VERSION: u32 = 2;
+const LAYOUT_VERSION: u32 = 3;
 const KIND_FILE: &str = "kind.json";
 const MEMORY_FILE: &str = "memory";
 const STATE_FILE: &str = "state";

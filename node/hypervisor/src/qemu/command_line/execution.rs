@@ -3,6 +3,19 @@
 use berth_model::Bytes;
 use berth_model::cluster::host::Accelerator;
 
+/// Returns the number of vCPUs that QEMU provides to a guest that boots with `vcpus`.
+///
+/// In a machine with one vCPU, TCG translates barriers and locked instructions to plain loads and
+/// stores. Virtio needs their ordering against QEMU's I/O thread. Without it, a queue can lose a
+/// notification and hang forever. So such a machine gets a second vCPU, which the guest never
+/// starts. Unlike an empty slot (`maxcpus`), that needs no support from the target of a migration.
+pub(super) fn provided_vcpus(accelerator: Accelerator, vcpus: u64) -> u64 {
+    match accelerator {
+        Accelerator::Kvm => vcpus,
+        Accelerator::Tcg | Accelerator::Simulated => vcpus.max(2),
+    }
+}
+
 /// Returns the guest kernel's command line.
 ///
 /// Under TCG, the kernel's timer calibration takes most of a second and gives wrong results on a

@@ -25,7 +25,7 @@ use berth_model::cluster::host::Accelerator;
 use berth_model::guest::{AGENT_PORT, LOG_PORT, UNASSIGNED_MAC};
 use berth_model::{Bytes, VolumeId};
 pub use disks::{CONTENTS, Disk, blank};
-use execution::{TcgOptions, accelerator, kernel_command_line};
+use execution::{TcgOptions, accelerator, kernel_command_line, provided_vcpus};
 pub use network::{NetworkBackend, VmNetdev};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -89,8 +89,8 @@ pub struct ListenerFds {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BootSource {
     Boot,
-    /// An incoming migration. `balloon` must match the source VM. The VM stays paused after it has
-    /// received its state.
+    /// An incoming migration. `balloon` and the plan's vCPUs must match the source VM's hardware.
+    /// The VM stays paused after it has received its state.
     Arrival {
         balloon: bool,
     },
@@ -125,14 +125,18 @@ pub fn arguments_from(
         &plan.numa,
         TcgOptions::of_guest(plan.memory),
     );
-    match source {
-        BootSource::Boot => args.kernel(machine, plan.memory),
+    let vcpus = match source {
+        BootSource::Boot => {
+            args.kernel(machine, plan.vcpus, plan.memory);
+            provided_vcpus(machine.accelerator, plan.vcpus)
+        }
         BootSource::Arrival { .. } => {
             args.pair("-incoming", "defer");
             args.flag("-S");
+            plan.vcpus
         }
-    }
-    args.processors_and_memory(plan.vcpus, plan.memory, &plan.numa);
+    };
+    args.processors_and_memory(vcpus, plan.memory, &plan.numa);
     args.console_and_monitors(listeners);
     args.root_ports();
     args.agent_port(listeners);
@@ -157,8 +161,9 @@ pub fn probe_arguments(machine: &MachineConfig, listeners: ListenerFds) -> Vec<O
         &[],
         TcgOptions::Boot,
     );
-    args.kernel(machine, COMPRESSED_KERNEL_MEMORY_MIN);
-    args.processors_and_memory(1, COMPRESSED_KERNEL_MEMORY_MIN, &[]);
+    args.kernel(machine, 1, COMPRESSED_KERNEL_MEMORY_MIN);
+    let vcpus = provided_vcpus(machine.accelerator, 1);
+    args.processors_and_memory(vcpus, COMPRESSED_KERNEL_MEMORY_MIN, &[]);
     args.console_and_monitors(listeners);
     args.agent_port(listeners);
     args.0
@@ -195,11 +200,13 @@ pub fn template_arguments(
         MemoryBacking::Loaded(_) => TcgOptions::of_guest(kind.memory),
     };
     args.machine(machine, name, (&kind.cpu_model, kind.memory), &[], tcg_options);
-    args.processors(kind.vcpus, 1);
+    args.processors(provided_vcpus(machine.accelerator, kind.vcpus), 1);
     let mib = kind.memory.as_mib();
     args.pair("-m", format!("size={mib}M"));
     match memory {
-        MemoryBacking::Written(_) | MemoryBacking::Saved => args.kernel(machine, kind.memory),
+        MemoryBacking::Written(_) | MemoryBacking::Saved => {
+            args.kernel(machine, kind.vcpus, kind.memory);
+        }
         MemoryBacking::Read(..) | MemoryBacking::Loaded(_) => args.pair("-incoming", "defer"),
     }
     match memory {
@@ -288,11 +295,15 @@ impl QemuArguments {
     }
 
     /// Prefers the compressed kernel, because only a self-decompressing kernel supports KASLR.
-    fn kernel(&mut self, machine: &MachineConfig, memory: Bytes) {
+    fn kernel(&mut self, machine: &MachineConfig, vcpus: u64, memory: Bytes) {
         let is_small = memory < COMPRESSED_KERNEL_MEMORY_MIN;
         self.pair("-kernel", if is_small { &machine.unpacked_kernel } else { &machine.kernel });
         self.pair("-initrd", &machine.initramfs);
-        self.pair("-append", kernel_command_line(machine.accelerator, machine.tsc_khz));
+        let mut line = kernel_command_line(machine.accelerator, machine.tsc_khz);
+        if provided_vcpus(machine.accelerator, vcpus) > vcpus {
+            line.push_str(&format!(" nr_cpus={vcpus}"));
+        }
+        self.pair("-append", line);
     }
 
     fn processors(&mut self, vcpus: u64, sockets: u64) {

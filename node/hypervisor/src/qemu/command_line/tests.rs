@@ -76,6 +76,48 @@ fn command_line_has_pinned_machine_type_and_planned_resources() {
     );
 }
 
+/// Returns the number of vCPUs on a command line, and the kernel's limit on them.
+fn vcpus_and_limit(args: Vec<OsString>) -> (u64, Option<u64>) {
+    let args: Vec<String> = args.into_iter().map(|word| word.into_string().unwrap()).collect();
+    let number = |flag: &str, key: &str| {
+        let mut words = values(&args, flag).into_iter().flat_map(|it| it.split([' ', ',']));
+        words.find_map(|word| word.strip_prefix(key)?.parse().ok())
+    };
+    (number("-smp", "cpus=").unwrap(), number("-append", "nr_cpus="))
+}
+
+#[test]
+fn tcg_machine_has_at_least_two_vcpus_and_its_guest_uses_the_planned_number() {
+    use Accelerator::{Kvm, Tcg};
+    for (accelerator, vcpus, expected) in
+        [(Tcg, 1, (2, Some(1))), (Tcg, 2, (2, None)), (Tcg, 3, (3, None)), (Kvm, 1, (1, None))]
+    {
+        let (machine, plan) = (machine(accelerator), LaunchPlan { vcpus, ..plan() });
+        let booted = arguments(&machine, &plan, &BTreeSet::new(), &VmNetdev::None, LISTENERS);
+        assert_eq!(vcpus_and_limit(booted), expected, "{accelerator:?}");
+
+        let LaunchPlan { memory, cpu_model, .. } = plan;
+        let kind = TemplateKind { vcpus, memory, cpu_model, network: NetworkBackend::None };
+        let with = |memory| {
+            let args = template_arguments(&machine, &kind, "t", memory, &VmNetdev::None, LISTENERS);
+            vcpus_and_limit(args)
+        };
+        assert_eq!(with(MemoryBacking::Saved), expected, "{accelerator:?}");
+        assert_eq!(with(MemoryBacking::Loaded(None)), (expected.0, None), "{accelerator:?}");
+    }
+    assert_eq!(vcpus_and_limit(probe_arguments(&machine(Tcg), LISTENERS)), (2, Some(1)));
+}
+
+#[test]
+fn migration_target_has_exactly_the_vcpus_of_the_source() {
+    let (machine, source) = (machine(Accelerator::Tcg), BootSource::Arrival { balloon: true });
+    for vcpus in [1, 2] {
+        let (plan, direct) = (LaunchPlan { vcpus, ..plan() }, BTreeSet::new());
+        let args = arguments_from(source, &machine, &plan, &direct, &VmNetdev::None, LISTENERS);
+        assert_eq!(vcpus_and_limit(args), (vcpus, None));
+    }
+}
+
 #[test]
 fn single_numa_node_gives_one_bound_memory_backend() {
     let plan = LaunchPlan { numa: vec![3], ..plan() };
