@@ -16,8 +16,9 @@ use std::fmt;
 /// In the selector of a schedule, the values of this label are [`DataName`]s.
 pub const DATA_LABEL: &str = "berth.data";
 pub const COMPOSE_PROJECT_LABEL: &str = "com.docker.compose.project";
-const PROJECT_LABELS: [&str; 4] =
-    [PROJECT_LABEL, POD_LABEL, "com.docker.stack.namespace", COMPOSE_PROJECT_LABEL];
+const DOCKER_PROJECT_LABELS: [&str; 2] = ["com.docker.stack.namespace", COMPOSE_PROJECT_LABEL];
+/// Starts the project name of a pod without a project, whose name a Compose project may have too.
+const POD_PREFIX: &str = "pod:";
 const CHECKOUT_LABELS: [&str; 2] = [DIRECTORY_LABEL, "com.docker.compose.project.working_dir"];
 /// A JSON array. Clients cannot set it.
 const FORMER_DIRECTORIES_OPTION: &str = "FormerDirectories";
@@ -31,7 +32,7 @@ pub enum DataName {
     Volume(String),
     /// The absolute path of a bind mount's source, or of a directory that contains some.
     Directory(String),
-    /// A Compose project, stack or pod.
+    /// A Compose project or stack, whose objects Docker names alike, or `pod:NAME`.
     Project(String),
     /// All data of the endpoint with this name.
     Endpoint(String),
@@ -197,7 +198,7 @@ impl DataUse {
     pub fn of(spec: &ContainerSpec, path: Option<&str>) -> DataUse {
         let checkout = first_of(&spec.labels, &CHECKOUT_LABELS).filter(|it| is_valid_path(it));
         let path = path.filter(|it| it.len() <= TEXT_MAX).map(str::to_owned);
-        DataUse { project: first_of(&spec.labels, &PROJECT_LABELS), checkout, path }
+        DataUse { project: project_of(&spec.labels), checkout, path }
     }
 
     pub fn is_within(&self, directory: &str) -> bool {
@@ -240,7 +241,7 @@ impl Volume {
 
     /// Returns the projects that created the volume or have one of these uses.
     pub fn projects(&self, uses: &[DataUse]) -> BTreeSet<String> {
-        let own = first_of(&self.meta.labels, &PROJECT_LABELS);
+        let own = project_of(&self.meta.labels);
         uses.iter().filter_map(|it| it.project.clone()).chain(own).collect()
     }
 
@@ -251,6 +252,13 @@ impl Volume {
             None => uses.iter().filter_map(|it| it.path.clone()).collect(),
         }
     }
+}
+
+fn project_of(labels: &BTreeMap<String, String>) -> Option<String> {
+    let pod = || first_of(labels, &[POD_LABEL]).map(|name| format!("{POD_PREFIX}{name}"));
+    first_of(labels, &[PROJECT_LABEL])
+        .or_else(pod)
+        .or_else(|| first_of(labels, &DOCKER_PROJECT_LABELS))
 }
 
 fn first_of(labels: &BTreeMap<String, String>, keys: &[&str]) -> Option<String> {
@@ -279,7 +287,8 @@ impl std::str::FromStr for DataName {
         let is_name = !name.is_empty() && !name.contains(['/', ':']);
         match kind {
             "volume" if is_name => Ok(DataName::Volume(name.to_owned())),
-            "project" | "stack" | "pod" if is_name => Ok(DataName::Project(name.to_owned())),
+            "project" | "stack" if is_name => Ok(DataName::Project(name.to_owned())),
+            "pod" if is_name => Ok(DataName::Project(text.to_owned())),
             "endpoint" if is_name => Ok(DataName::Endpoint(name.to_owned())),
             "datastore" if is_name => Ok(DataName::Datastore(name.to_owned())),
             _ => Err(format!(
@@ -293,6 +302,7 @@ impl fmt::Display for DataName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             DataName::Volume(name) | DataName::Directory(name) => f.write_str(name),
+            DataName::Project(name) if name.starts_with(POD_PREFIX) => f.write_str(name),
             DataName::Project(name) => write!(f, "project:{name}"),
             DataName::Endpoint(name) => write!(f, "endpoint:{name}"),
             DataName::Datastore(name) => write!(f, "datastore:{name}"),
@@ -306,12 +316,27 @@ mod tests {
 
     #[test]
     fn data_name_round_trips_and_malformed_names_are_refused() {
-        for text in ["tables", "/p/a:b c", "project:shop", "endpoint:default", "datastore:ssd"] {
+        for text in
+            ["tables", "/p/a:b c", "project:shop", "pod:shop", "endpoint:default", "datastore:ssd"]
+        {
             assert_eq!(text.parse::<DataName>().unwrap().to_string(), text);
         }
         for text in ["", "/", "./data", "/p/../q", "project:", "projects:shop", "a/b"] {
             assert!(text.parse::<DataName>().is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn pod_belongs_to_its_project_and_otherwise_to_no_project_of_its_name() {
+        let name = |labels: &[(&str, &str)]| {
+            let labels = labels.iter().map(|it| (it.0.to_owned(), it.1.to_owned())).collect();
+            DataName::Project(project_of(&labels).unwrap())
+        };
+        let [project, pod] = ["project:shop", "pod:shop"].map(|it| it.parse().unwrap());
+        assert_eq!(name(&[(COMPOSE_PROJECT_LABEL, "shop")]), project);
+        assert_eq!(name(&[(POD_LABEL, "shop-pod"), (PROJECT_LABEL, "shop")]), project);
+        assert_eq!(name(&[(POD_LABEL, "shop")]), pod);
+        assert_ne!(pod, project);
     }
 
     #[test]

@@ -104,13 +104,17 @@ impl<'a> Inventory<'a> {
     /// Returns the error for a name without data.
     pub fn no_data(&self, name: &DataName) -> OperationError {
         let pods = self.disks.iter().filter(|it| it.volume.is_of_pod()).flat_map(|it| &it.projects);
-        let advice =
-            match pods.into_iter().find(|it| name.to_string().starts_with(&format!("{it}_"))) {
-                Some(project) => {
-                    format!("the volumes in a pod share one disk, which project:{project} names")
-                }
-                None => "`berth volume coverage` lists its data".to_owned(),
-            };
+        let text = name.to_string();
+        let is_meant = |project: &&String| {
+            let names = [format!("pod:{project}"), format!("pod:{project}-pod")];
+            text.starts_with(&format!("{project}_")) || names.contains(&text)
+        };
+        let advice = match pods.into_iter().find(is_meant) {
+            Some(project) => {
+                format!("the volumes in a pod share one disk, which project:{project} names")
+            }
+            None => "`berth volume coverage` lists its data".to_owned(),
+        };
         OperationError::not_found(format!(
             "endpoint {} has no disk with data for {name}; {advice}",
             self.endpoint_name()

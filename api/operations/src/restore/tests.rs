@@ -87,6 +87,18 @@ fn project_inside_the_directory_of_another_is_not_restored_with_it() {
 }
 
 #[test]
+fn pod_and_project_of_one_name_are_restored_separately() {
+    let label = (berth_model::pod::POD_LABEL.to_owned(), "shop".to_owned());
+    let catalog = [
+        backup("shop-data/n-1", "pod:shop", |it| it.volume.meta.labels.extend([label])),
+        plain("db/n-1", "shop"),
+    ];
+    assert_eq!(check(&catalog, "project:shop", |_| {}), "db<db/n-1");
+    assert_eq!(check(&catalog, "pod:shop", |_| {}), "shop-data<shop-data/n-1");
+    assert!(check(&catalog[1..], "pod:shop", |_| {}).starts_with("no backup for pod:shop"));
+}
+
+#[test]
 fn project_has_the_volumes_of_its_newest_backup_and_a_missing_one_needs_the_flag() {
     let members = [("shop".to_owned(), ["db", "logs"].map(str::to_owned).into())].into();
     let pod = (berth_model::pod::PROJECT_LABEL.to_owned(), "shop".to_owned());
