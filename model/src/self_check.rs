@@ -59,6 +59,8 @@ pub enum SchedulerProblem {
     PublicCertificate(String),
     /// The datastore's copies of images are in doubt, and listing them keeps failing.
     ImagesUnlisted(DatastoreId),
+    /// No problem: the scheduler has several keys for secrets, as during a rotation, and one has this fingerprint.
+    HasKey([u8; 8]),
 }
 
 /// The largest recent step of the cell's time. It was a wrong clock if the time later returns into it.

@@ -12,6 +12,7 @@
 use berth_model::secret::{Plaintext, Sealed};
 use berth_model::{EndpointId, SecretId};
 use berth_wire::keys::{self, Key};
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -121,6 +122,11 @@ impl KeyRing {
     /// Returns the fingerprint of the key that encrypts.
     pub fn current(&self) -> [u8; 8] {
         self.0[0].fingerprint()
+    }
+
+    /// Returns the fingerprint of each key once.
+    pub(crate) fn distinct(&self) -> BTreeSet<[u8; 8]> {
+        self.0.iter().map(Key::fingerprint).collect()
     }
 
     /// Returns the fingerprints of all keys in hex, in the order of the file.

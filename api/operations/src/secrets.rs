@@ -3,16 +3,21 @@
 //! Guarantees: a secret's data is encrypted before it enters a command. No function returns it, and
 //! no error quotes it.
 
-use crate::{Context, OperationError, View};
+use crate::{Context, OperationError, View, outcome};
 use berth_docker_notation::service::request::ServiceRequest;
 use berth_model::command::CommandBody;
 use berth_model::secret::{Content, Secret, SecretCommand, SecretKind};
+use berth_model::self_check::SchedulerProblem;
 use berth_model::service::ServiceSpec;
-use berth_model::{Rejection, SecretId};
+use berth_model::{FeatureLevel, Rejection, SecretId};
 use berth_scheduler::secret_keys::{KeyError, KeyRing};
 use berth_scheduler::{Consistency, Fleet, SubmitError};
 use sha2::{Digest as _, Sha256};
 use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// A scheduler reports a change of its key file within this time.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Resolves a secret or config by full ID, then by name, then by ID prefix.
 pub fn find<'a>(
@@ -130,10 +135,16 @@ pub async fn remove(context: &Context, view: &View, secret: &Secret) -> Result<(
 }
 
 /// Encrypts the secrets of all endpoints with this scheduler's first key, and returns how many had
-/// another key. A secret that cannot be decrypted is an error, after the others are done.
+/// another key. A secret that cannot be decrypted is an error, after the others are done. Changes
+/// nothing unless every scheduler has the key.
 pub async fn reseal_all(context: &Context) -> Result<u32, OperationError> {
     let fleet = context.operations.scheduler.read(Consistency::Linearizable).await?.fleet;
     let keys = keys(context)?;
+    let is_old =
+        |it: &Secret| matches!(&it.content, Content::Secret(it) if it.key != keys.current());
+    if fleet.secrets().any(is_old) {
+        check_distributed(context, keys.current()).await?;
+    }
     let (mut count, mut unreadable) = (0, Vec::new());
     let ids: Vec<SecretId> = fleet.secrets().map(|secret| secret.id).collect();
     for id in ids {
@@ -164,6 +175,35 @@ pub async fn reseal_all(context: &Context) -> Result<u32, OperationError> {
             unreadable.len()
         ))),
     }
+}
+
+/// A leader without the key could start no container that has a secret.
+async fn check_distributed(context: &Context, key: [u8; 8]) -> Result<(), OperationError> {
+    let scheduler = &context.operations.scheduler;
+    let lacking = |fleet: &Fleet| {
+        let has_key = |id: &u64| {
+            let report = fleet.scheduler_reports().get(id);
+            report.is_some_and(|it| it.problems.contains(&SchedulerProblem::HasKey(key)))
+        };
+        // Schedulers report nothing until all are upgraded.
+        let has_reports = fleet.feature_level() >= FeatureLevel::SAFEGUARDS;
+        fleet
+            .published_replicas()
+            .find(|id| has_reports && *id != scheduler.replica().id && !has_key(id))
+    };
+    let mut fleets = scheduler.watch();
+    let reported = outcome::settled(&mut fleets, 0, |fleet| lacking(fleet).is_none().then_some(()));
+    if let Ok(reported) = tokio::time::timeout(REPORT_TIMEOUT, reported).await {
+        return Ok(reported?);
+    }
+    lacking(&context.newest()).map_or(Ok(()), |id| {
+        Err(OperationError::conflict(format!(
+            "scheduler {id} has not reported the key {:016x} beside the old one, so no secret was \
+             changed; give it the same key file and start it, or run `berth replica remove {id}` \
+             if it is lost",
+            u64::from_be_bytes(key)
+        )))
+    })
 }
 
 fn has_data(context: &Context, secret: &Secret, data: &[u8]) -> Result<bool, OperationError> {

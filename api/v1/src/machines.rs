@@ -85,7 +85,9 @@ fn of_scheduler(fleet: &Fleet, id: u64, problem: &SchedulerProblem) -> Option<Fi
         remedy,
     };
     Some(match problem {
-        SchedulerProblem::NoAuthorityKey | SchedulerProblem::BackupsLocal => return None,
+        SchedulerProblem::NoAuthorityKey
+        | SchedulerProblem::BackupsLocal
+        | SchedulerProblem::HasKey(_) => return None,
         SchedulerProblem::AuthorityExpiring => warning(
             Some("authority"),
             "trusts only a CA that expires within 180 days",

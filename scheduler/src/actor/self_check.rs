@@ -145,6 +145,10 @@ impl SelfCheck {
         let mut problems: BTreeSet<_> =
             checks.into_iter().filter_map(|(is_so, it)| is_so.then_some(it)).collect();
         problems.extend(key_problem.map(SchedulerProblem::KeyUnusable));
+        let keys = self.keys.read().map(|it| it.distinct()).unwrap_or_default();
+        if keys.len() > 1 {
+            problems.extend(keys.into_iter().map(SchedulerProblem::HasKey));
+        }
         let public = self.tls.public_certificate_problem(now.0);
         problems.extend(public.map(SchedulerProblem::PublicCertificate));
         let panics = self.panics.borrow();

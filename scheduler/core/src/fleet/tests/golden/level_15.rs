@@ -267,6 +267,12 @@ fn encodings_for_damaged_backups_and_unlisted_images_are_stable() {
 }
 
 #[test]
+fn encoding_of_a_reported_key_is_stable() {
+    let problem = berth_model::self_check::SchedulerProblem::HasKey([7; 8]);
+    expect!["0f0707070707070707"].assert_eq(&hex(&encode(&problem)));
+}
+
+#[test]
 fn encoding_of_a_flushing_task_is_stable() {
     expect!["2807"].assert_eq(&hex(&encode(&Setting::Flushing(berth_model::Epoch(7)))));
 }
