@@ -356,8 +356,20 @@ fn installed_cell_survives_a_rotation_of_its_ca_and_a_restore_on_a_new_machine()
     cell.ok(1, "FAKETIME=+830d berth context create --user late --file $COMMON/late.tar");
     let joins = join_commands(&cell.until(1, "berth init"));
     cell.ok(2, &format!("{}; {}", joins[0], joins[1]));
+    rotate_secret_key(cell);
     rotate_ca(cell);
     restore_on_new_machine(cell);
+}
+
+fn rotate_secret_key(cell: &Machines) {
+    claim("secrets move to a new key only once every scheduler has it");
+    let before =
+        cell.ok(1, "echo text | berth secret create kept - > /dev/null; berth secret list");
+    cell.ok(1, "berth secret-key new; cp /etc/berth/secret-keys $COMMON/both-keys");
+    refused(&cell.run(1, "berth secret rotate"), "scheduler 2 has not reported the key");
+    assert_eq!(cell.ok(1, "berth secret list"), before);
+    cell.ok(2, "cp $COMMON/both-keys /etc/berth/secret-keys");
+    assert!(cell.ok(1, "berth secret rotate").contains("current key: 1"));
 }
 
 fn rotate_ca(cell: &Machines) {
@@ -377,9 +389,14 @@ fn rotate_ca(cell: &Machines) {
             cell.ok(1, &format!("cd /etc/berth; berth ca issue --role {role} --id {id} --name 10.84.64.{n} --out $COMMON/{n}"));
         }
         cell.ok(n, &format!("cp $COMMON/{n}/* /etc/berth"));
+        // The files are in place, but the processes have not loaded them.
+        let early = cell.run(1, "cd /etc/berth; berth ca rotate --finish");
+        refused(&early, &format!("scheduler {n} shows no certificate of the new CA"));
+        refused(&early, &format!("the node of h{n}"));
         restart(n);
     }
-    cell.ok(1, "cd /etc/berth; berth context create --admin; berth ca rotate --finish");
+    cell.ok(1, "berth context create --admin");
+    cell.until(1, "cd /etc/berth; berth ca rotate --finish");
     [1, 2].into_iter().for_each(restart);
     refused(&cell.run(2, "berth get hosts"), "ask an admin for a new one");
     refused(&cell.run(2, "berth context create --admin"), "delete an old key");

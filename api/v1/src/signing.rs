@@ -193,7 +193,7 @@ async fn load(call: &Call) -> Result<Authority, Problem> {
 
 /// Fails during a CA rotation. The holder of a leaked key could otherwise obtain a certificate that outlasts the old CA.
 pub fn check_current(call: &Call, authority: &Authority) -> Result<(), Problem> {
-    let detail = "the CA is being rotated; use `berth ca issue` until the rotation is finished";
+    let detail = "the CA is being rotated; until that is finished, use `berth ca issue` or `berth context create` on the machine that began it";
     match is_rotating(call.api.tls.authorities_pem(), authority.certificate_pem()) {
         true => Err(Problem::new(ProblemKind::NotSupported, detail)),
         false => Ok(()),

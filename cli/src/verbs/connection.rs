@@ -65,6 +65,11 @@ impl Connection {
         })
     }
 
+    /// Whether a flag, a context or this machine's scheduler selects a cell.
+    pub fn names_cell(&self) -> Result<bool> {
+        Ok(!self.api.is_empty() || self.profile()?.is_some() || root_client().is_some())
+    }
+
     /// Returns the token from the flags, or else from the context.
     pub fn credential(&self) -> Result<Option<Credential>> {
         self.profile()?.map_or_else(|| self.token(), |profile| self.completed_by(profile)?.token())

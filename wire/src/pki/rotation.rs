@@ -18,6 +18,8 @@ use super::{
     Authority, CERTIFICATE_FILE, CROSS_FILE, KEY_FILE, PkiError, authority_params, certificates,
     files,
 };
+use crate::identity::{Identity, Role};
+use crate::tls::TlsFiles;
 use rcgen::KeyPair;
 use std::path::Path;
 
@@ -45,6 +47,25 @@ pub fn begin(dir: &Path) -> Result<Authority, PkiError> {
 /// Finishes a rotation: stops trusting the old CA. Every process must already have a certificate
 /// from the new CA.
 pub fn finish(dir: &Path) -> Result<Authority, PkiError> {
+    let authority = successor(dir)?;
+    files::remove(&dir.join(CROSS_FILE))?;
+    files::replace(&dir.join(CERTIFICATE_FILE), authority.own_pem.as_bytes(), files::PUBLIC)?;
+    Authority::load(dir)
+}
+
+/// Returns a monitor's credentials that trust only the new CA, as every process does after [`finish`].
+/// Writes them to the empty directory `scratch`.
+pub fn after_finish(dir: &Path, scratch: &Path) -> Result<TlsFiles, PkiError> {
+    let authority = successor(dir)?.issuing_for(1);
+    let identity = Identity::new(authority.cell(), Role::Monitor, "ca-rotation");
+    let issued = authority.issue_files(&identity, &[], scratch, "monitor")?;
+    let ca = scratch.join(CERTIFICATE_FILE);
+    files::replace(&ca, authority.own_pem.as_bytes(), files::PUBLIC)?;
+    Ok(TlsFiles { ca, ..issued })
+}
+
+/// Returns the new CA of a rotation that has begun.
+fn successor(dir: &Path) -> Result<Authority, PkiError> {
     let authority = Authority::load(dir)?;
     if authority.trusted_pem == authority.own_pem {
         return Err(PkiError::NotRotating(dir.to_owned()));
@@ -52,17 +73,13 @@ pub fn finish(dir: &Path) -> Result<Authority, PkiError> {
     if !certificates(&authority.trusted_pem).ends_with(&[authority.own_pem.as_str()]) {
         return Err(PkiError::CutOff(dir.to_owned()));
     }
-    files::remove(&dir.join(CROSS_FILE))?;
-    let own = authority.own_pem.as_bytes();
-    files::replace(&dir.join(CERTIFICATE_FILE), own, files::PUBLIC)?;
-    Authority::load(dir)
+    Ok(authority)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::identity::{Identity, Role};
-    use crate::tls::{Tls, TlsFiles};
+    use crate::tls::Tls;
     use std::fs;
 
     /// A process with its own copy of `ca.pem`, as on a separate machine.

@@ -5,7 +5,7 @@ use crate::verbs::auth::revocation;
 use crate::verbs::output;
 use anyhow::{Context, Result, ensure};
 use berth_model::CellId;
-use berth_wire::pki::{Authority, ISSUED_DAYS, rotation};
+use berth_wire::pki::{Authority, ISSUED_DAYS};
 use berth_wire::tls::{Identity, Role};
 use clap::{Subcommand, ValueEnum};
 use std::path::{Path, PathBuf};
@@ -55,18 +55,7 @@ pub enum Verb {
         #[arg(long, value_name = "DIR")]
         out: Option<PathBuf>,
     },
-    /// Replace the certificate authority without an outage.
-    ///
-    /// Run this once to create the new CA. When every process has the new ca.pem and a new
-    /// certificate, run it again with --finish.
-    Rotate {
-        /// CA directory created by `berth ca init`.
-        #[arg(long, value_name = "DIR", default_value = "pki")]
-        directory: PathBuf,
-        /// Stop trusting the old CA.
-        #[arg(long)]
-        finish: bool,
-    },
+    Rotate(super::rotation::Arguments),
     Share(super::sharing::Arguments),
     #[command(flatten)]
     Cell(revocation::Verb),
@@ -139,30 +128,11 @@ pub async fn run(verb: Verb) -> Result<()> {
         }
         Verb::Share(arguments) => super::sharing::run(arguments).await,
         Verb::Cell(cell_verb) => revocation::run(cell_verb).await,
-        Verb::Rotate { directory, finish: false } => {
-            require_authority(&directory)?;
-            let authority = rotation::begin(&directory)?;
-            output::line(&format!(
-                "{} has a new CA and still trusts the old one; issue new certificates, copy them \
-                 and ca.pem to every process, restart the processes one at a time, give every user \
-                 a new certificate with `berth context create` on this machine, then run `berth \
-                 ca rotate --finish`",
-                authority.cell()
-            ))
-        }
-        Verb::Rotate { directory, finish: true } => {
-            let authority = rotation::finish(&directory)?;
-            output::line(&format!(
-                "the new ca.pem of {} trusts only the new CA; copy it to every process and restart \
-                 the processes one at a time. Users' older certificates then stop working. Back up \
-                 this directory again",
-                authority.cell()
-            ))
-        }
+        Verb::Rotate(arguments) => super::rotation::run(arguments).await,
     }
 }
 
-fn require_authority(directory: &Path) -> Result<()> {
+pub(super) fn require_authority(directory: &Path) -> Result<()> {
     ensure!(
         directory.join("ca.pem").exists(),
         "{} contains no certificate authority; pass the cell's CA directory with --directory, or \
@@ -223,16 +193,5 @@ mod tests {
         }
         assert!(directory.join("scheduler-1.pem").exists());
         run(Verb::Init { directory: directory.clone(), cell: None }).unwrap_err();
-        let rotate = |finish| run(Verb::Rotate { directory: directory.clone(), finish });
-        rotate(true).unwrap_err();
-        rotate(false).unwrap();
-        rotate(true).unwrap();
-    }
-
-    #[test]
-    fn missing_ca_error_suggests_ca_init() {
-        let directory = tempfile::tempdir().unwrap().path().join("pki");
-        let error = run(Verb::Rotate { directory, finish: false }).unwrap_err().to_string();
-        assert!(error.contains("--directory") && error.contains("berth ca init"), "{error}");
     }
 }

@@ -2,6 +2,7 @@
 
 pub mod ca;
 pub mod revocation;
+pub mod rotation;
 pub mod secret;
 pub mod sharing;
 pub mod token;
