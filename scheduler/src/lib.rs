@@ -23,7 +23,7 @@ pub use actor::handle::{
 pub use actor::placer::PlaceRequest;
 pub use actor::start::{StartError, start};
 pub use actor::watchers::Fleets;
-pub use berth_scheduler_core::fleet::Fleet;
+pub use berth_scheduler_core::fleet::{Downtime, Fleet};
 pub use berth_scheduler_core::planner::placing::{
     PlaceAnswer, PlaceItemRequest, PlaceMode, PlacedItem,
 };

@@ -2,12 +2,11 @@
 
 use super::answer::{self, Answer};
 use super::call::Call;
-use super::containers::show::{add_sizes, inspect_context};
+use super::containers::show::{add_sizes, summary};
 use super::error::DockerError;
 use super::volumes;
 use berth_api_operations::clock;
 use berth_api_operations::containers::sizes::sizes;
-use berth_docker_notation::container::listing;
 use berth_docker_notation::image;
 use berth_model::{ContainerVm, Volume};
 use hyper::StatusCode;
@@ -49,7 +48,7 @@ pub(super) async fn show(call: &Call) -> Result<Answer, DockerError> {
         let sizes = sizes(call, &view, vms.iter().copied()).await;
         let now = clock::now();
         let line = |vm: &&ContainerVm| {
-            let mut line = listing::summary(vm, &inspect_context(&view, vm), now);
+            let mut line = summary(&view, vm, now);
             add_sizes(&mut line, &view, vm, &sizes);
             line
         };

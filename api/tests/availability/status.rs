@@ -2,7 +2,7 @@
 //! failure.
 
 use super::*;
-use berth_model::FeatureLevel;
+use berth_model::{FeatureLevel, Health};
 
 #[test]
 fn vms_of_dead_host_are_reported_as_what_if_query_predicted() {
@@ -35,6 +35,38 @@ fn vms_of_dead_host_are_reported_as_what_if_query_predicted() {
         assert_eq!(admin.get("/container-vms/db").await["condition"], "lost");
         let metrics = http::get(cell.api, "/metrics").await.text();
         assert!(metrics.contains(r#"down_container_vms{endpoint="default",reason="lost"} 2"#));
+    });
+}
+
+#[test]
+fn container_on_a_dead_host_is_neither_up_nor_healthy() {
+    with_cell(1, |cell| async move {
+        let (node, admin) = (add_host_with_vms(&cell).await, cell.admin().await);
+        // Only the second host has another datastore.
+        let closed = DatastoreChange { maintenance: true };
+        client(&cell).patch_datastore("shared", &closed, &NONE).await.unwrap();
+        let extra =
+            json!({"Healthcheck": {"Test": ["CMD", "true"]}, "Labels": {"berth.ha": "off"}});
+        cell.created("well", &["well"], extra).await;
+        assert_eq!(cell.post("/containers/well/start").await.status, 204);
+        let is_healthy = |vm: &berth_model::ContainerVm| vm.health == Some(Health::Healthy);
+        until(&cell, |fleet| fleet.containers().any(is_healthy)).await;
+        let listed = async |health: &str| {
+            let filter = format!("%7B%22health%22%3A%5B%22{health}%22%5D%7D");
+            cell.get(&format!("/containers/json?filters={filter}")).await.json()
+        };
+
+        node.kill();
+        until(&cell, |fleet| fleet.incident_of(node.host).is_some()).await;
+        assert_eq!(listed("healthy").await[0]["Status"], "Unknown (host is unresponsive)");
+        client(&cell).fence_host("host-2", &NONE).await.unwrap();
+        until(&cell, |fleet| fleet.recovering_count() == 0).await;
+
+        assert_eq!(listed("healthy").await, json!([]));
+        assert_eq!(listed("unhealthy").await[0]["Status"], "Lost (host is dead)");
+        let inspected = cell.get("/containers/well/json").await.json();
+        assert_eq!(inspected["State"]["Health"]["Status"], "unhealthy");
+        assert_eq!(admin.get("/container-vms/well").await["health"], "unhealthy");
     });
 }
 

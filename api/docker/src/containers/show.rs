@@ -18,7 +18,8 @@ use berth_model::Host;
 use berth_model::network::LinkTarget;
 use berth_model::stream::StreamRequest;
 use berth_model::volume::Mount;
-use berth_model::{ContainerVm, HealthReport, ImageId, VmState};
+use berth_model::{ContainerVm, HealthReport, ImageId, Timestamp, VmState};
+use berth_scheduler::Downtime;
 use hyper::StatusCode;
 use serde_json::{Value, json};
 
@@ -76,8 +77,12 @@ fn delta_replaced(view: &View, vm: &ContainerVm) -> Option<u64> {
 /// Returns the container's health. The status is stored in the fleet, but recent check results must
 /// be fetched from the container's host.
 async fn health(call: &Call, view: &View, vm: &ContainerVm) -> Option<HealthReport> {
-    let status_only = HealthReport { health: vm.health?, ..HealthReport::default() };
+    let status_only =
+        HealthReport { health: view.fleet.as_shown(vm).health?, ..HealthReport::default() };
     let VmState::Running { host, .. } = &vm.state else { return Some(status_only) };
+    if view.fleet.downtime_of_host(vm) == Some(Downtime::Lost) {
+        return Some(status_only);
+    }
     let request = StreamRequest::Health { container: vm.id, epoch: vm.epoch };
     let host = view.fleet.host(*host)?;
     match call.operations.streams.ask(host, request).await {
@@ -128,8 +133,9 @@ pub async fn list(call: &Call) -> Result<Answer, DockerError> {
         let mut attached = networks.iter().filter(|network| network.has(vm));
         attached.any(|network| network.name == filter || network.id.to_string().starts_with(filter))
     };
+    let shown = Vec::from_iter(view.containers().map(|vm| view.fleet.as_shown(vm)));
     let selected = listing.select(
-        view.containers(),
+        shown.iter().map(AsRef::as_ref),
         |name| view.container(name).ok(),
         |filter, vm| has_ancestor(&view, filter, vm),
         |filter, vm| mounts(&view, filter, vm),
@@ -149,7 +155,7 @@ pub async fn list(call: &Call) -> Result<Answer, DockerError> {
             let format = move || {
                 let link_names = listing::link_names(view.containers());
                 let lines = ids.iter().filter_map(|id| view.fleet.container(*id)).map(|vm| {
-                    let mut line = listing::summary(vm, &inspect_context(&view, vm), now);
+                    let mut line = summary(&view, vm, now);
                     if let (Some(names), Some(more)) =
                         (line["Names"].as_array_mut(), link_names.get(&vm.id))
                     {
@@ -168,6 +174,20 @@ pub async fn list(call: &Call) -> Result<Answer, DockerError> {
         }
         Err(invalid) => Err(invalid.into()),
     }
+}
+
+/// Renders one entry of the container list. `State` stays `running` on a failed host, because Docker has no
+/// state for that, and tools would replace a container that has `exited`.
+pub(crate) fn summary(view: &View, vm: &ContainerVm, now: Timestamp) -> Value {
+    let mut line = listing::summary(vm, &inspect_context(view, vm), now);
+    let downtime = view.fleet.downtime_of_host(vm);
+    if downtime.is_some() && matches!(vm.state, VmState::Running { .. }) {
+        line["Status"] = Value::from(match downtime == Some(Downtime::Lost) {
+            true => "Lost (host is dead)",
+            false => "Unknown (host is unresponsive)",
+        });
+    }
+    line
 }
 
 /// Collects the related objects that inspect and list show with a container VM.

@@ -56,7 +56,7 @@ pub fn container_vm(fleet: &Fleet, vm: &ContainerVm) -> ContainerVmView {
         last_loss: last_loss(fleet, vm.id),
         migration: fleet.migration_of(vm.id).map(|open| migration(fleet, open)),
         demand: demand(fleet, &vm.spec.demand),
-        health: vm.health.map(|health| health.name().to_owned()),
+        health: fleet.as_shown(vm).health.map(|health| health.name().to_owned()),
         paused: vm.is_paused(),
         restart_count: Some(vm.restarts.count).filter(|count| *count > 0),
         published_ports: ports.iter().map(published_port).collect(),

@@ -7,8 +7,9 @@
 use super::Fleet;
 use super::container::restarts::PAUSE_UNASKED_MS;
 use berth_model::availability::{Finding, Incident, RecoveryState};
-use berth_model::{ContainerId, ContainerVm, EndpointId, VmState};
+use berth_model::{ContainerId, ContainerVm, EndpointId, Health, VmState};
 use berth_wire::planted::{self, Bug};
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 /// A container VM counts as being in a restart loop after this many consecutive restarts.
@@ -63,6 +64,14 @@ impl Fleet {
     /// unreliable.
     pub fn downtime_of_host(&self, vm: &ContainerVm) -> Option<Downtime> {
         Downtime::during(self.incident_of(vm.state.charged()?.0)?)
+    }
+
+    /// Returns the container VM as both APIs show it. On a dead host, its last check no longer counts.
+    pub fn as_shown<'a>(&self, vm: &'a ContainerVm) -> Cow<'a, ContainerVm> {
+        match vm.health.is_some() && self.downtime_of_host(vm) == Some(Downtime::Lost) {
+            true => Cow::Owned(ContainerVm { health: Some(Health::Unhealthy), ..vm.clone() }),
+            false => Cow::Borrowed(vm),
+        }
     }
 
     /// The container VMs of `owner` that are down, each with the first reason that applies.
