@@ -351,6 +351,7 @@ fn is_valuable(fleet: &Fleet, volume: &Volume) -> bool {
         && fleet.contents(volume).uses.is_empty();
     let mut users = fleet.volume_users(volume.id);
     !is_only_pushed
+        && volume.name != berth_model::builder::CACHE_VOLUME
         && (!volume.anonymous || users.any(|vm| vm.task().is_none() && !vm.spec.auto_remove))
 }
 

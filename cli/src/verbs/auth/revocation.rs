@@ -46,7 +46,7 @@ pub async fn run(verb: Verb) -> Result<()> {
     match verb {
         Verb::Revoke { role, id, keep, connection } => {
             let issued_until_ms =
-                keep.map(|file| cutoff_before_certificate(&file, role, &id)).transpose()?;
+                keep.as_ref().map(|file| cutoff_before_certificate(file, role, &id)).transpose()?;
             let client = connection.client()?;
             let (user, known) = (id.clone(), client.credentials().await.map(|it| it.items));
             let (subject, revoked) = (
@@ -82,10 +82,18 @@ pub async fn run(verb: Verb) -> Result<()> {
                 Format::Table if view["warning"].is_string() => output::line(&format!(
                     "stored a revocation of {subject}, which matches nothing known"
                 )),
-                Format::Table => output::line(&format!(
-                    "revoked the certificates of {subject} issued up to {}",
-                    units::time(until)
-                )),
+                Format::Table => {
+                    let kept = keep.map_or(String::new(), |file| {
+                        format!(
+                            "; {} was issued at that time, and its key stays valid",
+                            file.display()
+                        )
+                    });
+                    output::line(&format!(
+                        "revoked the certificates of {subject} issued up to {}{kept}",
+                        units::time(until)
+                    ))
+                }
                 format @ (Format::Json | Format::Yaml) => output::structured(format, &view),
             }
         }

@@ -19,7 +19,7 @@ pub async fn run(arguments: &Arguments) -> Result<()> {
         arguments.hosts.is_empty()
             && !arguments.resume
             && arguments.parallel.is_none_or(|hosts| hosts == 1),
-        "--hosts, --parallel and --resume need feature level 12; upgrade all schedulers first, or leave them out"
+        "--hosts, --parallel and --resume need newer schedulers; upgrade them first, or leave the flags out"
     );
     let client = connection.client()?;
     let hosts = connected_hosts(&client, cluster).await?;
