@@ -59,7 +59,7 @@ pub enum SchedulerProblem {
     PublicCertificate(String),
     /// The datastore's copies of images are in doubt, and listing them keeps failing.
     ImagesUnlisted(DatastoreId),
-    /// No problem: the scheduler has several keys for secrets, as during a rotation, and one has this fingerprint.
+    /// Not a problem. The scheduler has several keys for secrets, as during a rotation, and one has this fingerprint.
     HasKey([u8; 8]),
 }
 

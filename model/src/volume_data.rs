@@ -32,7 +32,7 @@ pub enum DataName {
     Volume(String),
     /// The absolute path of a bind mount's source, or of a directory that contains some.
     Directory(String),
-    /// A Compose project or stack, whose objects Docker names alike, or `pod:NAME`.
+    /// A Compose project or stack, or `pod:NAME` for a pod without a project.
     Project(String),
     /// All data of the endpoint with this name.
     Endpoint(String),

@@ -106,12 +106,17 @@ impl<'a> Inventory<'a> {
         let pods = self.disks.iter().filter(|it| it.volume.is_of_pod()).flat_map(|it| &it.projects);
         let text = name.to_string();
         let is_meant = |project: &&String| {
-            let names = [format!("pod:{project}"), format!("pod:{project}-pod")];
-            text.starts_with(&format!("{project}_")) || names.contains(&text)
+            let bare = project.trim_start_matches("pod:");
+            let names =
+                [format!("pod:{bare}"), format!("pod:{bare}-pod"), format!("project:{bare}")];
+            let is_other_name =
+                names.contains(&text) && *name != DataName::Project((*project).clone());
+            text.starts_with(&format!("{bare}_")) || is_other_name
         };
         let advice = match pods.into_iter().find(is_meant) {
             Some(project) => {
-                format!("the volumes in a pod share one disk, which project:{project} names")
+                let project = DataName::Project(project.clone());
+                format!("the volumes in a pod share one disk, which {project} names")
             }
             None => "`berth volume coverage` lists its data".to_owned(),
         };

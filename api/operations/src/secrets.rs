@@ -140,9 +140,11 @@ pub async fn remove(context: &Context, view: &View, secret: &Secret) -> Result<(
 pub async fn reseal_all(context: &Context) -> Result<u32, OperationError> {
     let fleet = context.operations.scheduler.read(Consistency::Linearizable).await?.fleet;
     let keys = keys(context)?;
-    let is_old =
-        |it: &Secret| matches!(&it.content, Content::Secret(it) if it.key != keys.current());
-    if fleet.secrets().any(is_old) {
+    let would_move = |it: &Secret| {
+        matches!(&it.content, Content::Secret(old)
+            if old.key != keys.current() && keys.open(it.id, it.meta.endpoint, old).is_ok())
+    };
+    if fleet.secrets().any(would_move) {
         check_distributed(context, keys.current()).await?;
     }
     let (mut count, mut unreadable) = (0, Vec::new());
@@ -198,9 +200,9 @@ async fn check_distributed(context: &Context, key: [u8; 8]) -> Result<(), Operat
     }
     lacking(&context.newest()).map_or(Ok(()), |id| {
         Err(OperationError::conflict(format!(
-            "scheduler {id} has not reported the key {:016x} beside the old one, so no secret was \
-             changed; give it the same key file and start it, or run `berth replica remove {id}` \
-             if it is lost",
+            "scheduler {id} has not reported the key {:016x} together with the old key, so no \
+             secret was changed; give it the same key file and start it, or run `berth replica \
+             remove {id}` if it is lost",
             u64::from_be_bytes(key)
         )))
     })

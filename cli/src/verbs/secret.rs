@@ -49,7 +49,7 @@ pub enum Verb {
     },
     /// Encrypt all secrets of the cell with the current key.
     ///
-    /// Refused until every scheduler has the new key. `berth get secrets` shows each secret's key.
+    /// Install the new key on every scheduler first. `berth get secrets` shows each secret's key.
     Rotate {
         #[command(flatten)]
         connection: Connection,

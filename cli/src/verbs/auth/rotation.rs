@@ -23,7 +23,8 @@ pub struct Arguments {
     /// CA directory created by `berth ca init`.
     #[arg(long, value_name = "DIR", default_value = "pki")]
     directory: PathBuf,
-    /// Stop trusting the old CA. Refused unless every scheduler and node shows a new certificate.
+    /// Stop trusting the old CA. If a cell is selected, each scheduler and node must show a new
+    /// certificate.
     #[arg(long)]
     finish: bool,
     /// Finish without that check. A process with an old certificate is then locked out.
@@ -71,7 +72,7 @@ async fn check_cell(directory: &Path, connection: &Connection) -> Result<()> {
     // The machine of an offline CA has no connection to the cell.
     if listed.is_err() && !connection.names_cell()? {
         progress::line(
-            "warning: this machine has no context for the cell, so no process was checked; one \
+            "warning: no cell is selected, so no process was checked; one \
              with an old certificate is locked out once others have the new ca.pem",
         );
         return Ok(());
@@ -84,8 +85,9 @@ async fn check_cell(directory: &Path, connection: &Connection) -> Result<()> {
     let found = Vec::from_iter(checks.collect::<Vec<_>>().await.into_iter().flatten());
     ensure!(
         found.is_empty(),
-        "finishing could lock out {} of {} processes:\n  {}\ngive each a new certificate and \
-         restart it, remove a lost machine from the cell, or accept that with --force",
+        "finishing could lock out {} of {} processes:\n  {}\neach must run with a new \
+         certificate, and be reachable from this machine; remove a lost machine from the cell, or \
+         skip the check with --force",
         found.len(),
         listed.len(),
         found[..found.len().min(LISTED_MAX)].join("\n  ")
