@@ -218,6 +218,9 @@ fn reinstalled_machine_creates_no_second_cell_and_hosts_follow_only_an_operator(
     first.local(&["init"]).expect_success("an empty cell");
     await_text(" connected ", &hosts);
     await_text("true", &|| (followed() != original).to_string());
+    // The lost schedulers' numbers are not used again.
+    first.local(&["init"]).expect_success("new join commands");
+    await_text("scheduler-102", &|| first.berth(&["token", "list"]).stdout);
 
     first.stop("scheduler");
     fs::remove_dir_all(&data).and_then(|()| fs::rename(&saved, &data)).expect("the first cell");

@@ -87,7 +87,7 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
             None
         }
     });
-    view.next_replica = promised.fold(members.free_id(), u64::max);
+    view.next_replica = promised.fold(members.free_id().max(fleet.lowest_new_replica()), u64::max);
     view.shares_key = fleet.signing().map(|it| it.shares_key);
     view.dns_name = fleet.signing().and_then(|it| it.dns_name.clone());
     view.is_dns_name_public =

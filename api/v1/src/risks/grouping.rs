@@ -277,7 +277,7 @@ impl Risks {
                 "ca-key",
                 &[],
                 summary,
-                "run `berth ca share`, or `berth ca share --off` for an offline CA",
+                "run `berth ca share`, or `berth ca share --off` for an offline CA; finish a rotation of the CA first",
             );
         }
         for id in fleet.extension(&Record::Cell).accepted_risks().into_iter().flatten() {

@@ -33,6 +33,12 @@ impl Fleet {
         self.cell.map(|_| Lineage { incarnation: self.incarnation, is_recovered })
     }
 
+    /// Returns the lowest number for a new replica. After a recovery without a backup, the earlier numbers
+    /// are unknown, and an old disk under a reused number could pass its log off as current.
+    pub fn lowest_new_replica(&self) -> u64 {
+        if self.recovered_from() == Some(Timestamp(0)) { 101 } else { 1 }
+    }
+
     pub fn hold_on(&self, record: &Record) -> Option<&Hold> {
         self.extension(record).hold()
     }
