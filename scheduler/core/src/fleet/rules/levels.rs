@@ -19,6 +19,8 @@ pub struct HostPosition {
     /// Whether the host currently accepts placements.
     pub open: bool,
     pub connected: bool,
+    /// Whether the host is unresponsive outside maintenance, where it may be off on purpose.
+    pub(crate) lost: bool,
     /// The host's fault domains, outermost level first.
     pub domains: Vec<(String, Bucket)>,
     pub datastores: Vec<DatastoreId>,
@@ -34,6 +36,7 @@ impl HostPosition {
         HostPosition {
             cluster: host.cluster,
             connected,
+            lost: !connected && !host.maintenance,
             open: connected && !host.maintenance && !is_failover_host,
             domains: (1..=path.len())
                 .map(|depth| (path[depth - 1].0.clone(), Bucket::domain(&path[..depth])))
@@ -141,6 +144,8 @@ pub(in super::super) struct Levels {
     clusters_at: OrdMap<DatastoreId, Arc<BTreeMap<ClusterId, u32>>>,
     /// The connected hosts, by cluster.
     connected: OrdSet<(ClusterId, HostId)>,
+    /// The hosts for which [`HostPosition::lost`] is true, by cluster.
+    lost: OrdMap<ClusterId, OrdSet<HostId>>,
 }
 
 impl Levels {
@@ -181,6 +186,11 @@ impl Levels {
             self.connected.range((cluster, host)..).take_while(move |(of, _)| *of == cluster);
         let earlier = self.connected_in(cluster).take_while(move |other| *other < host);
         later.map(|(_, other)| *other).filter(move |other| *other != host).chain(earlier)
+    }
+
+    /// The clusters that have lost hosts, and those hosts.
+    pub fn lost(&self) -> impl Iterator<Item = (ClusterId, &OrdSet<HostId>)> {
+        self.lost.iter().map(|(cluster, hosts)| (*cluster, hosts))
     }
 
     pub fn host_count(&self, cluster: ClusterId) -> usize {
@@ -234,6 +244,9 @@ impl Levels {
         if position.connected {
             self.connected.insert((position.cluster, id));
         }
+        if position.lost {
+            self.lost.entry(position.cluster).or_default().insert(id);
+        }
         self.positions.insert(id, Arc::new(position));
         before
     }
@@ -241,6 +254,14 @@ impl Levels {
     pub fn take(&mut self, id: HostId) -> Option<Arc<HostPosition>> {
         let position = self.positions.remove(&id)?;
         self.connected.remove(&(position.cluster, id));
+        if position.lost
+            && let Some(lost) = self.lost.get_mut(&position.cluster)
+        {
+            lost.remove(&id);
+            if lost.is_empty() {
+                self.lost.remove(&position.cluster);
+            }
+        }
         let open = position.open;
         if open {
             self.hosts.open -= 1;

@@ -11,7 +11,8 @@ use crate::fleet::{ApplyContext, Fleet};
 use berth_model::availability::{Finding, Incident};
 use berth_model::change::{Answer, Change};
 use berth_model::event::{FleetEventKind, Subject};
-use berth_model::{ClusterId, Rejection, Timestamp};
+use berth_model::{ClusterId, HostId, Rejection, Timestamp};
+use imbl::OrdSet;
 use std::collections::BTreeMap;
 
 /// Hosts that become unresponsive within this window count together towards the HA circuit
@@ -58,10 +59,12 @@ impl Fleet {
             return;
         }
         let recent = self.incidents().rev().take_while(|one| one.began.0 + WINDOW_MS >= at.time.0);
-        let lost = self.untolerated(recent);
-        let (in_cluster, in_cell) = lost
-            .into_iter()
-            .fold((0, 0), |(own, all), one| (own + u32::from(one.cluster == cluster), all + 1));
+        let mut lost = BTreeMap::<ClusterId, OrdSet<HostId>>::new();
+        for incident in recent.filter(|one| self.is_lost(one)) {
+            lost.entry(incident.cluster).or_default().insert(incident.host);
+        }
+        let in_cluster = lost.get(&cluster).map_or(0, |hosts| self.untolerated(cluster, hosts));
+        let in_cell = lost.iter().map(|(cluster, hosts)| self.untolerated(*cluster, hosts)).sum();
         if self.is_too_many_for_cell(in_cell) {
             let clusters: Vec<ClusterId> = self.clusters.keys().copied().collect();
             for cluster in clusters {
@@ -78,13 +81,11 @@ impl Fleet {
         if self.brakes() == 0 {
             return;
         }
-        let (mut in_cell, mut in_clusters) = (0, BTreeMap::<ClusterId, u32>::new());
-        for incident in self.untolerated(self.silences()) {
-            in_cell += 1;
-            if self.is_too_many_for_cell(in_cell) {
-                return;
-            }
-            *in_clusters.entry(incident.cluster).or_default() += 1;
+        // Thousands of hosts may return one after another, so this must not read each lost host.
+        let counts = self.levels.lost().map(|(id, hosts)| (id, self.untolerated(id, hosts)));
+        let in_clusters: BTreeMap<ClusterId, u32> = counts.collect();
+        if self.is_too_many_for_cell(in_clusters.values().sum()) {
+            return;
         }
         let braked: Vec<ClusterId> = self.availability.stored.brakes.keys().copied().collect();
         for cluster in braked {
@@ -94,26 +95,20 @@ impl Fleet {
         }
     }
 
-    /// Returns the incidents that count for the brake. A cluster's incidents do not count if they are
-    /// all in one fault domain whose loss it tolerates.
-    fn untolerated<'a>(&self, incidents: impl Iterator<Item = &'a Incident>) -> Vec<&'a Incident> {
-        let mut lost: Vec<&Incident> = incidents.filter(|one| self.is_lost(one)).collect();
-        let mut domains = BTreeMap::new();
-        for one in &lost {
-            let admission = self.cluster(one.cluster).map(|cluster| &cluster.policy.admission);
-            let Some(level) = admission.and_then(|it| it.failure_domain()) else { continue };
-            let domain = self.host_position(one.host).and_then(|it| it.domain(level));
-            domains.entry(one.cluster).or_insert(domain).take_if(|first| Some(*first) != domain);
-        }
-        lost.retain(|one| domains.get(&one.cluster).is_none_or(Option::is_none));
-        lost
+    /// Returns how many of a cluster's `lost` hosts count for the brake. None counts if they are all
+    /// in one fault domain whose loss the cluster tolerates.
+    fn untolerated(&self, cluster: ClusterId, lost: &OrdSet<HostId>) -> u32 {
+        let level = self.cluster(cluster).and_then(|it| it.policy.admission.failure_domain());
+        let domain = |host: &HostId| self.host_position(*host)?.domain(level?);
+        let is_tolerated = (lost.get_max().and_then(domain))
+            .is_some_and(|last| lost.iter().all(|host| domain(host) == Some(last)));
+        if is_tolerated { 0 } else { u32::try_from(lost.len()).unwrap_or(u32::MAX) }
     }
 
-    /// Returns whether the incident's host counts as unresponsive for the HA circuit breaker. Hosts
-    /// in maintenance do not count, because they are switched off on purpose.
+    /// Returns whether the incident is that of a host that is unresponsive outside maintenance.
     fn is_lost(&self, incident: &Incident) -> bool {
         let is_silent = incident.ended.is_none() && incident.finding != Finding::DatastoreLost;
-        is_silent && self.host(incident.host).is_some_and(|host| !host.maintenance)
+        is_silent && self.host_position(incident.host).is_some_and(|position| position.lost)
     }
 
     fn is_too_many_for(&self, cluster: ClusterId, lost: u32) -> bool {

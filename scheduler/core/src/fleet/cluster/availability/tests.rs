@@ -380,6 +380,21 @@ fn hosts_in_maintenance_do_not_count_towards_circuit_breaker() {
 }
 
 #[test]
+fn brake_release_counts_maintenance_that_changed_while_host_was_unresponsive() {
+    let check = |changes: &[bool]| {
+        let mut cell = Cell::guarded(20);
+        (1..=7).for_each(|host| _ = cell.silence(host));
+        for &maintenance in changes {
+            cell.apply(CommandBody::SetMaintenance { host: host_id(1), maintenance }).unwrap();
+        }
+        cell.fleet = Fleet::decode(&cell.fleet.encode()).unwrap();
+        cell.returns(7);
+        cell.fleet.is_braked(CLUSTER)
+    };
+    assert_eq!([check(&[]), check(&[true]), check(&[true, false])], [true, false, true]);
+}
+
+#[test]
 fn host_unresponsive_before_upgrade_gets_incident_afterwards() {
     let mut cell = Cell::shared(2);
     cell.apply(CommandBody::HostSilent { host: host_id(1) }).unwrap();
