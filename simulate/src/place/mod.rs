@@ -140,6 +140,8 @@ pub enum PlaceError {
     NoLeader,
     #[error("the replica stopped: {0}")]
     Stopped(String),
+    #[error("timed out: {0}")]
+    TimedOut(String),
     #[error("cannot start a scheduler")]
     Scheduler(#[from] berth_scheduler::StartError),
     #[error("{hosts} hosts cannot fill {clusters} clusters; raise --hosts or lower --clusters")]

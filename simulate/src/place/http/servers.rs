@@ -286,7 +286,7 @@ pub async fn wait_until(
     let started = clock::now();
     while !condition().await {
         if started.elapsed() > READY_TIMEOUT {
-            return Err(PlaceError::Stopped(timeout_message.to_owned()));
+            return Err(PlaceError::TimedOut(timeout_message.to_owned()));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -74,21 +74,34 @@ impl Node {
 
     /// Maintains a session with the leader until the host is powered off.
     pub async fn run(mut self) {
+        let tally = Rc::clone(&self.tally);
+        let mut turn = None;
         while self.is_on() {
-            match self.session().await {
+            if turn.is_none() {
+                turn = tally.dials.acquire().await.ok();
+            }
+            let end = match self.register().await {
+                Ok((sender, receiver)) => {
+                    turn = None;
+                    self.session(sender, receiver).await
+                }
+                Err(end) => end,
+            };
+            let leader = match end {
                 SimulatedSessionEnd::Redirected(leader) => {
-                    let known = |(id, _): &(u64, SocketAddr)| Some(*id) == leader;
-                    let next = self.schedulers.iter().position(known);
-                    self.next = next.unwrap_or(self.next + 1);
-                    if next.is_none() {
-                        tokio::time::sleep(PAUSE).await;
-                    }
+                    self.schedulers.iter().position(|(id, _)| Some(*id) == leader)
                 }
                 SimulatedSessionEnd::Lost(reason) => {
                     tracing::debug!(host = self.facts.name, reason, "no session");
-                    self.next += 1;
-                    tokio::time::sleep(PAUSE).await;
+                    None
                 }
+            };
+            // A real node follows a redirect at once, so this one keeps its turn. Otherwise no
+            // node would reach a new leader until a follower had redirected all of them.
+            self.next = leader.unwrap_or(self.next + 1);
+            if leader.is_none() {
+                turn = None;
+                tokio::time::sleep(PAUSE).await;
             }
         }
     }
@@ -97,24 +110,12 @@ impl Node {
         self.host.borrow().powered_off_at.is_none()
     }
 
-    async fn session(&mut self) -> SimulatedSessionEnd {
-        let tally = Rc::clone(&self.tally);
-        let Ok(dial) = tally.dials.acquire().await else {
-            return SimulatedSessionEnd::Lost("no more dialling".to_owned());
-        };
-        match self.register().await {
-            Err(end) => end,
-            Ok((sender, receiver)) => {
-                drop(dial);
-                tally.sessions.set(tally.sessions.get() + 1);
-                let end = match self.serve(sender, receiver).await {
-                    Ok(end) | Err(end) => end,
-                };
-                tally.sessions.set(tally.sessions.get() - 1);
-                tally.lost.set(tally.lost.get() + 1);
-                end
-            }
-        }
+    async fn session(&mut self, sender: LinkSender, receiver: LinkReceiver) -> SimulatedSessionEnd {
+        self.tally.sessions.set(self.tally.sessions.get() + 1);
+        let (Ok(end) | Err(end)) = self.serve(sender, receiver).await;
+        self.tally.sessions.set(self.tally.sessions.get() - 1);
+        self.tally.lost.set(self.tally.lost.get() + 1);
+        end
     }
 
     /// Connects, registers and waits for the `Welcome` message.

@@ -46,7 +46,7 @@ async fn drain_cluster(fleet: &Fleet, report: &mut BenchReport) -> Result<(), Pl
             let status =
                 send(fleet.api.request(Method::GET, &format!("/v1/clusters/{name}/drain"))).await?;
             let first = parse::<ClusterDrainView>(&status)?.left.into_iter().next();
-            return Err(PlaceError::Stopped(format!("the drain makes no progress: {first:?}")));
+            return Err(PlaceError::TimedOut(format!("the drain makes no progress: {first:?}")));
         }
     }
     fleet.wait_until_all_run().await?;
