@@ -17,11 +17,14 @@ use berth_model::view::{
 };
 use berth_model::{Access, EndpointId, HostId, Timestamp};
 use berth_scheduler::Fleet;
+use berth_scheduler_core::fleet::ENDPOINT_CERTIFIED_MS;
 use berth_wire::pki::ISSUED_DAYS;
 use berth_wire::tls::Role;
 
 /// Maximum lifetime of a certificate, plus one day because a new certificate is backdated by a day.
 const LONGEST_MS: u64 = (ISSUED_DAYS as u64 + 1) * 24 * 60 * 60 * 1000;
+// The revocation of a removed endpoint or user must outlast every certificate.
+const _: () = assert!(ENDPOINT_CERTIFIED_MS >= LONGEST_MS);
 
 pub const OPERATIONS: &[Operation] = &[
     Operation {

@@ -54,6 +54,7 @@ mod tests;
 mod visits;
 mod volume;
 
+pub use auth::revocations::ENDPOINT_CERTIFIED_MS;
 pub(crate) use bounds::HostBound;
 pub use cell::replica_info::ReplicaInfo;
 pub use cell::roll_call::{ORPHAN_OF, RollCall};

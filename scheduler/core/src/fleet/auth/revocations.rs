@@ -22,7 +22,7 @@ const SCHEDULER: &str = "scheduler";
 const ENDPOINT: &str = "endpoint";
 /// Maximum lifetime of an endpoint certificate. All replicas must use the same value, so changing
 /// it requires a new feature level.
-pub(in crate::fleet) const ENDPOINT_CERTIFIED_MS: u64 = 826 * 24 * 60 * 60 * 1000;
+pub const ENDPOINT_CERTIFIED_MS: u64 = 826 * 24 * 60 * 60 * 1000;
 
 /// The cell's certificate revocations. They are read far more often than changed, so one `Arc`
 /// holds the whole list and a change copies it.

@@ -3,7 +3,7 @@
 
 use super::super::testing::*;
 use super::super::{Fleet, ReplicaInfo};
-use crate::fleet::auth::revocations::{ENDPOINT_CERTIFIED_MS, REVOCATIONS_MAX};
+use crate::fleet::auth::revocations::REVOCATIONS_MAX;
 use berth_model::auth::certificate::{Certificate, CertificateSubject};
 use berth_model::change::Change;
 use berth_model::command::{Command, CommandBody, Principal};
@@ -140,8 +140,6 @@ fn removed_endpoint_certificates_are_invalid_for_new_endpoint_with_same_name() {
         );
         assert!(!cell.fleet.revokes(&certificate(cell.time)));
     }
-    let issued_days = u64::from(berth_wire::pki::ISSUED_DAYS);
-    assert!(ENDPOINT_CERTIFIED_MS > issued_days * 24 * 60 * 60 * 1000);
 }
 
 #[test]
