@@ -158,6 +158,9 @@ fn check_name(text: &str) -> Result<(), Invalid> {
     if name::checked(text) == Ok(text) {
         return Ok(());
     }
+    if matches!(text.as_bytes(), [one] if one.is_ascii_alphanumeric()) {
+        return Err(Invalid::bad("volume name is too short; use at least two characters"));
+    }
     Err(Invalid::bad(format!(
         "\"{text}\" includes invalid characters for a local volume name, only \"[a-zA-Z0-9][a-zA-Z0-9_.-]\" \
          are allowed"
@@ -231,7 +234,8 @@ pub mod tests {
             "the option Shared must be true or false, not \"yes\""
         );
         assert_eq!(refused(json!({"Driver": "nfs"})), "plugin \"nfs\" not found");
-        for name in ["a", "/ab", "a b", "-ab"] {
+        assert!(refused(json!({"Name": "a"})).starts_with("volume name is too short"));
+        for name in ["-", "/ab", "a b", "-ab"] {
             let text = refused(json!({"Name": name}));
             assert!(text.starts_with(&format!("\"{name}\" includes invalid characters")), "{text}");
         }
