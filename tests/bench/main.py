@@ -141,12 +141,19 @@ def machine() -> str:
     return f"{os.cpu_count()} cores of {model}, guests under {ceiling.ACCELERATOR.upper()}"
 
 
+def build_kind() -> str:
+    return "incremental release" if os.environ.get("CARGO_PROFILE_RELEASE_INCREMENTAL") == "true" else "release"
+
+
+def git_on_sources(*arguments: str) -> str:
+    return run("git", "-C", pages.ROOT, *arguments, "--", *(f":!{it}" for it in UNMEASURED))
+
+
 def describe(berth: Path, is_given: bool, rounds: int, seconds: int) -> str:
     """Returns the commit, the machine and the versions of the peers."""
     is_clone = (pages.ROOT / ".git").exists()
     commit = run("git", "-C", pages.ROOT, "rev-parse", "--short=8", "HEAD").strip() if is_clone else "unknown"
-    build = "incremental release" if os.environ.get("CARGO_PROFILE_RELEASE_INCREMENTAL") == "true" else "release"
-    origin = f"Binary {berth}" if is_given else f"Commit {commit}, {build} build"
+    origin = f"Binary {berth}" if is_given else f"Commit {commit}, {build_kind()} build"
     versions = [name + " " + re.findall(r"\d+\.\d+\.\d+", run(program, flag))[0]
                 for name, (program, flag) in ({"berth": (str(berth), "--version")} | PEERS).items() if shutil.which(program)]
     return (f"{origin}, {'one round' if rounds == 1 else f'median of {rounds} rounds'}. {machine()}.\n"
@@ -157,13 +164,19 @@ def digest(file: Path) -> str:
     return hashlib.sha256(file.read_bytes()).hexdigest()
 
 
-def measure_part(name: str, options: argparse.Namespace, binary_digest: str) -> Blocks:
-    """Runs a part, and stores its result for `--resume`. The key has the binary and the scripts, but not the commit."""
+def identify_code(options: argparse.Namespace) -> list[str]:
+    """Identifies the measured code for `--resume`. It prefers the sources, because builds differ between machines."""
+    if options.berth or not (pages.ROOT / ".git").exists() or git_on_sources("status", "--porcelain"):
+        return [digest(it) for it in (options.inputs[0], *sorted(Path(__file__).parent.glob("*.py")))]
+    return [git_on_sources("ls-files", "--stage"), run("rustc", "--version"), build_kind()]
+
+
+def measure_part(name: str, options: argparse.Namespace, code: list[str], binary_digest: str) -> Blocks:
+    """Runs a part, and stores its result for `--resume`."""
     berth, assets, images, busybox = options.inputs
     traces = options.trace if name == "packing" else []
     settings = options.seconds, options.rounds, traces, Workload(options.hosts, options.replicas)
-    scripts = [digest(it) for it in sorted(Path(__file__).parent.glob("*.py"))]
-    key = hashlib.sha256(repr((binary_digest, scripts, machine(), settings)).encode())
+    key = hashlib.sha256(repr((code, machine(), settings)).encode())
     stored = (options.results or berth.parent / "bench") / f"{name}-{key.hexdigest()[:16]}.json"
     if not (options.resume and stored.exists()):
         stored.parent.mkdir(parents=True, exist_ok=True)
@@ -185,7 +198,7 @@ def write_errors(options: argparse.Namespace) -> list[str]:
         errors.append("--write names the measured commit, so it needs its own build; leave out --berth")
     if not options.trace:
         errors.append("--write publishes the packing of the Azure traces; pass --trace for each")
-    if changes := run("git", "-C", pages.ROOT, "status", "--porcelain", "--", *(f":!{it}" for it in UNMEASURED)):
+    if changes := git_on_sources("status", "--porcelain"):
         errors.append(f"--write names the measured commit; commit these changes first:\n{changes.rstrip()}")
     # xtask provides the peers only after it has validated the arguments.
     if options.inputs:
@@ -199,7 +212,7 @@ def main() -> None:
     parser.add_argument("parts", nargs="*", metavar="PART", help=f"{', '.join(PARTS)}; default: all but the last two")
     parser.add_argument("--write", action="store_true", help="put the results into the README and docs/performance.md")
     parser.add_argument("--resume", action="store_true",
-                        help="keep the results of parts that finished with the same binary, scripts, CPU model and settings")
+                        help="keep the results of parts that finished with the same code, CPU model and settings")
     parser.add_argument("--results", type=Path, metavar="DIR",
                         help="where finished parts are stored; default: the folder bench beside the binary")
     parser.add_argument("--berth", type=Path, metavar="FILE", help="measure this binary instead of a new release build")
@@ -234,9 +247,9 @@ def main() -> None:
     endpoints.create_lan()
     blocks = {"run": describe(options.inputs[0], bool(options.berth), options.rounds, options.seconds)}
     print(blocks["run"], flush=True)
-    binary_digest = digest(options.inputs[0])
+    code, binary_digest = identify_code(options), digest(options.inputs[0])
     for name in options.parts or DOCUMENTED:
-        result = measure_part(name, options, binary_digest)
+        result = measure_part(name, options, code, binary_digest)
         tables = (it for block, it in result.items() if not block.startswith("headline"))
         print(f"## {name}\n", *tables, sep="\n", flush=True)
         blocks |= result
