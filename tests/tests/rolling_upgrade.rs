@@ -229,6 +229,8 @@ fn check_new_guest_migrates_to_old_host_and_back(cell: &Machines) {
     docker("run -d --pull=never --init --name new busybox sleep 3600");
     if host_of(cell, "new") == 1 {
         cell.ok(1, "berth migrate new --cold --to h3");
+        // The previous release's command returns before the container has started again.
+        cell.until(1, "docker -c berth exec new true");
     }
     let facts = "exec new cat /sys/devices/system/cpu/possible /proc/sys/kernel/random/boot_id";
     let before = docker(facts);
