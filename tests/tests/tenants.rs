@@ -101,6 +101,7 @@ fn tenants_are_isolated_and_database_migrates_between_clusters() {
     assert!(berth(&["explain", "red/shop-db-1"]).contains("migrated from east"));
     clients.iter().for_each(Counter::await_more);
     assert_eq!(red.redis(&["get", "owner"]), "red");
+    assert!(clients.iter().all(|client| client.tally().connections == 1));
 
     claim("a cluster drain moves the pinned database back only with --move-pinned");
     for tenant in [&red, &blue] {
@@ -109,6 +110,13 @@ fn tenants_are_isolated_and_database_migrates_between_clusters() {
     refused(&command_line::run(&cell, 1, &["cluster", "drain", "west"]), "pinned");
     berth(&["cluster", "drain", "west", "--move-pinned"]);
     assert_eq!(red.cluster_of("shop-db-1"), "east");
+
+    claim("the drained host resets its outside client, and the other connection continues");
+    wait::until(TIMEOUT, "the host in west resets the connection", || {
+        let host = command_line::json(&cell, 1, &["get", "host", &hosts[1].name]);
+        let resets = &host["labels"]["berth.connections-reset"];
+        if resets == "1" { Ok(()) } else { Err(resets.to_string()) }
+    });
     berth(&["cluster", "undrain", "west"]);
     assert_eq!(blue.docker.ok(&["start", "shop-client-1"]), "shop-client-1");
     assert_eq!(
@@ -118,9 +126,9 @@ fn tenants_are_isolated_and_database_migrates_between_clusters() {
     );
     clients.iter().for_each(Counter::await_more);
     let tallies: Vec<_> = clients.into_iter().map(|client| client.tally()).collect();
-    for tally in &tallies {
-        assert_eq!((tally.connections, tally.answers), (1, tally.count), "{tally:?}");
-    }
+    let (east, west) = (&tallies[0], &tallies[1]);
+    assert_eq!((east.connections, east.answers), (1, east.count), "{east:?}");
+    assert_eq!(west.connections, 2, "{west:?}");
 
     claim("force-deleting an endpoint revokes its token and does not affect other tenants");
     berth(&["endpoint", "delete", "red", "--force"]);
