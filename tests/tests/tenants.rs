@@ -129,6 +129,7 @@ fn tenants_are_isolated_and_database_migrates_between_clusters() {
     let (east, west) = (&tallies[0], &tallies[1]);
     assert_eq!((east.connections, east.answers), (1, east.count), "{east:?}");
     assert_eq!(west.connections, 2, "{west:?}");
+    assert!(west.count <= west.answers + 1, "the reset loses at most one answer: {west:?}");
 
     claim("force-deleting an endpoint revokes its token and does not affect other tenants");
     berth(&["endpoint", "delete", "red", "--force"]);
