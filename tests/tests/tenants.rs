@@ -108,15 +108,13 @@ fn tenants_are_isolated_and_database_migrates_between_clusters() {
         tenant.docker.ok(&["kill", "shop-client-1"]);
     }
     refused(&command_line::run(&cell, 1, &["cluster", "drain", "west"]), "pinned");
-    berth(&["cluster", "drain", "west", "--move-pinned"]);
+    let drain = command_line::run(&cell, 1, &["cluster", "drain", "west", "--move-pinned"]);
+    assert_eq!(drain.code, Some(0), "{drain:?}");
     assert_eq!(red.cluster_of("shop-db-1"), "east");
 
-    claim("the drained host resets its outside client, and the other connection continues");
-    wait::until(TIMEOUT, "the host in west resets the connection", || {
-        let host = command_line::json(&cell, 1, &["get", "host", &hosts[1].name]);
-        let resets = &host["labels"]["berth.connections-reset"];
-        if resets == "1" { Ok(()) } else { Err(resets.to_string()) }
-    });
+    claim("the drain reports the reset of its outside client, and the other connection continues");
+    let warning = format!("{} has reset connections that could not move: 1 ", hosts[1].name);
+    assert!(drain.stderr.contains(&warning), "{drain:?}");
     berth(&["cluster", "undrain", "west"]);
     assert_eq!(blue.docker.ok(&["start", "shop-client-1"]), "shop-client-1");
     assert_eq!(

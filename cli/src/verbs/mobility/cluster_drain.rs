@@ -1,18 +1,20 @@
 //! `berth cluster drain`: empties a cluster, and reports the objects that remain.
 
-use super::drain::{POLL_INTERVAL, leaving_details, report_changes, report_stranded};
+use super::drain::{
+    POLL_INTERVAL, await_connections, leaving_details, report_changes, report_stranded,
+};
 use super::preview;
 use crate::verbs::connection::Connection;
 use crate::verbs::output::{self, Format};
 use crate::verbs::polling::retry_unavailable;
 use crate::verbs::rejection::with_host_reasons;
 use anyhow::{Context, Result, bail, ensure};
-use berth_cli_base::clock;
 use berth_cli_base::units::{parse_seconds, word};
-use berth_client::WriteOptions;
+use berth_cli_base::{clock, pages};
 use berth_client::view::PreviewRequest;
 use berth_client::view::{ClusterDrainRequest, ClusterDrainView, LeavingState};
-use std::time::Duration;
+use berth_client::{Client, ListQuery, WriteOptions};
+use std::time::{Duration, Instant};
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct Arguments {
@@ -62,6 +64,9 @@ pub async fn drain(arguments: Arguments) -> Result<()> {
         let next = next.with_context(|| format!("cannot get the drain status of {cluster}"))?;
         before = std::mem::replace(&mut view, next).left;
     }
+    if !no_wait && view.draining && view.left.is_empty() {
+        await_hosts(&client, &view.cluster, deadline).await?;
+    }
     if view.stored.is_empty() && !no_wait {
         // A cell below feature level 12 moves no stored objects.
         report_stranded(&view.cluster, client.stranded_in_cluster(&cluster).await)?;
@@ -86,6 +91,17 @@ pub async fn drain(arguments: Arguments) -> Result<()> {
             "{cluster} is not empty ({name}: {details}); the drain continues until `berth cluster undrain {cluster}`"
         ),
     }
+}
+
+/// Waits until the drained hosts of an empty cluster relay no connection.
+async fn await_hosts(client: &Client, cluster: &str, deadline: Instant) -> Result<()> {
+    let query = ListQuery { cluster: Some(cluster.to_owned()), ..ListQuery::default() };
+    let list = async || pages::all_of(query.clone(), async |page| client.hosts(&page).await).await;
+    let hosts = retry_unavailable(Some(deadline), list).await;
+    let hosts = hosts.with_context(|| format!("cannot list the hosts of {cluster}"))?;
+    let drained = hosts.iter().filter(|it| it.maintenance).map(|it| it.name.as_str());
+    await_connections(client, drained.collect()).await;
+    Ok(())
 }
 
 /// Whether an object can still leave without an operator. A stopped container VM whose move has failed may be retried only after minutes.

@@ -102,7 +102,7 @@ async fn drain_together(
     }
     if !waiting.no_wait {
         await_reservations(client, &mut views).await?;
-        await_connections(client, &views).await;
+        await_connections(client, emptied(&views)).await;
     }
     let names: Vec<String> = views.iter().map(|view| view.host.clone()).collect();
     report_stranded(&names.join(", "), client.stranded_on_hosts(hosts).await)?;
@@ -214,18 +214,24 @@ async fn await_reservations(client: &Client, views: &mut [HostDrainView]) -> Res
     Ok(())
 }
 
-/// Waits until the empty hosts relay no connection, and reports their resets.
-async fn await_connections(client: &Client, views: &[HostDrainView]) {
+/// Returns the names of the hosts that are drained and empty.
+fn emptied(views: &[HostDrainView]) -> Vec<&str> {
+    let empty = views.iter().filter(|it| it.since_ms.is_some() && it.left.is_empty());
+    empty.map(|it| it.host.as_str()).collect()
+}
+
+/// Waits until the empty `hosts` relay no connection, and reports their resets.
+pub(super) async fn await_connections(client: &Client, hosts: Vec<&str>) {
     let deadline = clock::now() + CONNECTION_TIMEOUT;
-    for view in views.iter().filter(|it| it.since_ms.is_some() && it.left.is_empty()) {
-        let warning = match await_resets(client, &view.host, deadline).await {
+    for host in hosts {
+        let warning = match await_resets(client, host, deadline).await {
             Some(0) => continue,
             Some(count) => {
                 format!("has reset connections that could not move: {count} since its drain began")
             }
             None => "may still relay connections, which hang when it is powered off".to_owned(),
         };
-        progress::line(&format!("warning: {} {warning}", view.host));
+        progress::line(&format!("warning: {host} {warning}"));
     }
 }
 
@@ -286,7 +292,7 @@ pub async fn await_empty(
         before = std::mem::replace(&mut view, next).left;
     }
     if seconds > 0 {
-        await_connections(client, std::slice::from_ref(&view)).await;
+        await_connections(client, emptied(std::slice::from_ref(&view))).await;
     }
     Ok(view)
 }
