@@ -34,9 +34,9 @@ use std::sync::atomic::AtomicI32;
 use std::time::Duration;
 use tokio::io::{BufReader, copy_buf};
 
-/// Version of the virtual hardware that templates are built with. Increment it when that hardware
-/// changes, so that existing templates are not reused.
-const LAYOUT_VERSION: u32 = 3;
+/// Version of the virtual hardware that templates are built with, and of the state in which their
+/// guest is saved. Increment it when either changes, so that existing templates are not reused.
+const LAYOUT_VERSION: u32 = 4;
 const KIND_FILE: &str = "kind.json";
 const MEMORY_FILE: &str = "memory";
 const STATE_FILE: &str = "state";

@@ -22,7 +22,7 @@ use serde_json::json;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 /// Minimum timeout for a warm-up, counted from the VM's start and sized for a busy host. If twice
 /// the node's boot timeout is longer, that is used instead.
@@ -69,7 +69,11 @@ impl WarmUpDisks {
             .map_err(LaunchError::io("remove", &scratch_directory))?;
         let plug = plug?;
         monitor.execute("cont", json!(null)).await.map_err(LaunchError::Monitor)?;
-        let conversation = run_requests(run_directory, monitor, plug, network);
+        let conversation = async {
+            let stream = sockets::connect(run_directory, sockets::AGENT).await?;
+            let plug = async { monitor.execute_all(plug).await.map_err(io::Error::other) };
+            run_requests(stream, plug, network).await
+        };
         let result = tokio::time::timeout(self.timeout, conversation).await;
         let failed = |last_words: String| LaunchError::NotStarted { last_words };
         match result {
@@ -100,30 +104,27 @@ impl WarmUpDisks {
     }
 }
 
-/// Exchanges messages with the guest agent until it reports that the warm-up is complete.
+/// Exchanges messages with the guest agent until the warm-up is complete and the agent holds no
+/// unacknowledged message. It would resend such a message to its next peer, in every clone of the
+/// VM. That peer would take it for the start of its container, or for the end of its own warm-up.
 ///
 /// The scratch disks are attached only after the agent is ready. The guest reads each disk's size
 /// once, at boot, and at that time must see the very large placeholder disks, so that any disk
 /// attached later fits.
 async fn run_requests(
-    run_directory: &Path,
-    monitor: &Monitor,
-    mut plug: Vec<QmpCommand>,
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    plug: impl Future<Output = io::Result<()>>,
     network: NetworkBackend,
 ) -> io::Result<()> {
-    let mut stream = sockets::connect(run_directory, sockets::AGENT).await?;
+    let mut plug = Some(plug);
     let mut endpoint = Endpoint::host(PROTOCOL_MIN..=PROTOCOL_MAX);
     endpoint.reconnected(rand::random());
     let mut buffer = vec![0; 16 << 10];
     let mut finished = false;
-    loop {
-        // Flush acknowledgements for received messages before returning.
+    while !(finished && endpoint.all_taken()) {
         while !endpoint.outgoing().is_empty() {
             let count = stream.write(endpoint.outgoing()).await?;
             endpoint.written(count);
-        }
-        if finished {
-            return Ok(());
         }
         let count = stream.read(&mut buffer).await?;
         if count == 0 {
@@ -136,8 +137,8 @@ async fn run_requests(
             let message = codec::decode(&message, TO_HOST_MESSAGE_MAX).map_err(io::Error::other)?;
             match message {
                 GuestToHost::Ready { standing: GuestStatus::Idle, .. } => {
-                    let plugged = monitor.execute_all(std::mem::take(&mut plug)).await;
-                    plugged.map_err(io::Error::other)?;
+                    let Some(plug) = plug.take() else { continue };
+                    plug.await?;
                     for message in warm_up_requests(network) {
                         endpoint.send(&codec::encode(&message)).map_err(io::Error::other)?;
                     }
@@ -158,20 +159,25 @@ async fn run_requests(
                 | GuestToHost::ReadModule(_)
                 | GuestToHost::Exec { .. } => {}
             }
+            // A bare acknowledgement is lost if the socket closes or the VM pauses before the guest
+            // has read it. A request carries the acknowledgement too, and the agent confirms it.
+            if finished {
+                endpoint.send(&codec::encode(&clock())).map_err(io::Error::other)?;
+            }
         }
     }
+    Ok(())
+}
+
+fn clock() -> HostToGuest {
+    HostToGuest::Clock { unix_ns: berth_node_base::clock::now().0.saturating_mul(1_000_000) }
 }
 
 /// Returns the same requests, in the same order, that a container VM receives at start.
 fn warm_up_requests(network: NetworkBackend) -> [HostToGuest; 3] {
     let mut bytes = vec![0; 64];
     rand::rng().fill_bytes(&mut bytes);
-    let unix_ns = berth_node_base::clock::now().0.saturating_mul(1_000_000);
-    [
-        HostToGuest::Clock { unix_ns },
-        HostToGuest::Entropy { bytes },
-        HostToGuest::Rehearse(Box::new(spec(network))),
-    ]
+    [clock(), HostToGuest::Entropy { bytes }, HostToGuest::Rehearse(Box::new(spec(network)))]
 }
 
 fn spec(network: NetworkBackend) -> GuestSpec {
@@ -215,5 +221,62 @@ fn spec(network: NetworkBackend) -> GuestSpec {
         confinement: Confinement::default(),
         health: None,
         log_credit: 1 << 20,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use berth_wire::channel::TO_GUEST_MESSAGE_MAX;
+    use tokio::io::DuplexStream;
+
+    /// Runs a guest agent that sends the next of `replies` for the warm-up request and for each
+    /// later request.
+    async fn serve(agent: &mut Endpoint, port: &mut DuplexStream, replies: &[&[GuestToHost]]) {
+        let (mut replies, mut buffer) = (replies.iter(), vec![0; 64 << 10]);
+        let (mut is_ready, mut is_requested) = (false, false);
+        while let count @ 1.. = port.read(&mut buffer).await.unwrap() {
+            agent.receive(&buffer[..count]).unwrap();
+            if agent.is_in_sync() && !std::mem::replace(&mut is_ready, true) {
+                let ready = GuestToHost::Ready {
+                    kernel: String::new(),
+                    agent: String::new(),
+                    uptime_ns: 0,
+                    standing: GuestStatus::Idle,
+                };
+                agent.send(&codec::encode(&ready)).unwrap();
+            }
+            while let Some(request) = agent.pop() {
+                let request = codec::decode(&request, TO_GUEST_MESSAGE_MAX).unwrap();
+                is_requested |= matches!(request, HostToGuest::Rehearse(_));
+                let reply = if is_requested { replies.next() } else { None };
+                for message in reply.copied().unwrap_or_default() {
+                    agent.send(&codec::encode(message)).unwrap();
+                }
+            }
+            while !agent.outgoing().is_empty() {
+                let count = port.write(agent.outgoing()).await.unwrap();
+                agent.written(count);
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn guest_that_pauses_at_the_end_of_its_warm_up_has_no_message_to_resend() {
+        let run = [GuestToHost::Started { pid: 2, time_ns: 0 }, GuestToHost::Rehearsed];
+        let late = [GuestToHost::StdinCredit { upto: 1 }];
+        let cases: [&[&[GuestToHost]]; 2] = [&[&run], &[&run, &late]];
+        for replies in cases {
+            let (stream, mut port) = tokio::io::duplex(1 << 20);
+            let mut agent = Endpoint::guest(PROTOCOL_MIN..=PROTOCOL_MAX);
+            tokio::select! {
+                biased;
+                result = run_requests(stream, async { Ok(()) }, NetworkBackend::None) => {
+                    result.unwrap();
+                }
+                () = serve(&mut agent, &mut port, replies) => panic!("the node disconnected"),
+            }
+            assert!(agent.all_taken(), "{replies:?}");
+        }
     }
 }
