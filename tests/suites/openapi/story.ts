@@ -126,13 +126,15 @@ await addRow(2);
 const following = { params: { path, query: { follow: true } }, signal: AbortSignal.timeout(600_000) };
 const log = await expect(200, api.GET("/v1/container-vms/{container}/logs", { ...following, parseAs: "stream" }));
 assert(log);
+// Lock the stream now: Node.js cancels an unlocked body when it collects the response.
+const texts = log.pipeThrough(new TextDecoderStream());
 const [source, started] = [await host(), await sql("select pg_postmaster_start_time()")];
 await expect(200, api.POST("/v1/container-vms/{container}/migrate", { params: waiting, body: {} }));
 assert.notEqual(await host(), source);
 assert.equal(await sql("select pg_postmaster_start_time()"), started);
 await sql("do $$ begin raise log 'after the migration'; end $$");
 let followed = "";
-for await (const text of log.pipeThrough(new TextDecoderStream())) {
+for await (const text of texts) {
   followed += text;
   if (followed.includes("LOG:  after the migration")) break;
 }
