@@ -428,9 +428,11 @@ impl<M: StateMachine> Core<M> {
     fn publish(&mut self) {
         self.machine.turned();
         let raft = &self.node.raft;
+        // A sole voter is elected before its term is on disk. If it crashes then, it can still vote
+        // for a replica that has missed its own removal, which then leads the same term.
         let role = match raft.state {
-            StateRole::Leader => Role::Leader,
-            StateRole::Candidate | StateRole::PreCandidate => Role::Candidate,
+            StateRole::Leader if self.progress.term_write.is_none() => Role::Leader,
+            StateRole::Leader | StateRole::Candidate | StateRole::PreCandidate => Role::Candidate,
             StateRole::Follower if raft.promotable() => Role::Follower,
             StateRole::Follower => Role::Learner,
         };
@@ -438,7 +440,7 @@ impl<M: StateMachine> Core<M> {
             id: self.options.id,
             role,
             term: raft.term,
-            leader: (raft.leader_id != 0).then_some(raft.leader_id),
+            leader: (raft.leader_id != 0 && role != Role::Candidate).then_some(raft.leader_id),
             commit: raft.raft_log.committed,
             applied: self.progress.applied,
             settled: role == Role::Leader && raft.apply_to_current_term(),

@@ -272,10 +272,10 @@ fn replica_with_hung_disk_is_not_counted_in_quorum_check_for_removal() {
     assert!(remove(&mut group, hung).is_ok());
 }
 
-/// A sole voter needs no votes, so it leads before its term is on disk. If it sent entries and then
-/// crashed, it would lead in the same term again, with different entries at the same indexes.
+/// A sole voter needs no votes, so it is elected before its term is on disk. If it sent entries and
+/// then crashed, it would lead in the same term again, with different entries at the same indexes.
 #[test]
-fn sole_voter_sends_no_messages_before_term_is_persisted() {
+fn sole_voter_neither_sends_messages_nor_reports_leadership_before_term_is_persisted() {
     let mut group = SteppedGroup::with_founders([1], 10_000);
     group.run_until(|group| group.leads(1));
     group.start(2, 2);
@@ -287,9 +287,10 @@ fn sole_voter_sends_no_messages_before_term_is_persisted() {
     group.stuck = Some(1);
     group.start(1, 3);
     group.partitioned = None;
-    group.run_until(|group| group.leads(1));
+    group.run_until(|group| group.replicas[&1].status().term > term);
     (0..500).for_each(|_| group.turn());
-    assert!(group.leads(1) && group.replicas[&1].status().term > term);
+    let status = group.replicas[&1].status();
+    assert_eq!((status.role, status.leader, status.term), (Role::Candidate, None, term + 1));
     assert_eq!(group.replicas[&2].status().leader, None);
     group.stuck = None;
     group.run_until(|group| group.replicas[&1].members().voters.contains(&2));

@@ -57,3 +57,10 @@ fn simulator_expects_no_brake_for_a_host_in_maintenance() {
 fn simulator_deletes_only_the_old_directory_after_a_failover() {
     check(1_998_005_351);
 }
+
+/// A replica becomes the sole voter, is elected, and crashes before its term is on disk. The removed
+/// replica then wins the same term.
+#[test]
+fn term_that_a_sole_voter_forgot_has_one_leader() {
+    check(1_157_030_338);
+}
