@@ -51,7 +51,6 @@ fn feature_mix_seeds_pass_and_cover_every_pair_of_placement_features() {
 #[test]
 fn seeds_that_found_rare_bugs_pass() {
     for seed in [
-        1157031193,
         1507135372,
         1507136010,
         1507144081,

@@ -78,11 +78,11 @@ pub fn protection(cell: &mut Cell) -> Result<(), Violation> {
 }
 
 /// A loss can unblock the move of a reservation, which takes capacity like a migration.
-/// Ignores those of the hosts in `except`: a lost host's reservations must take none from its container VMs.
-pub fn has_moved_reservations(cell: &Cell, before: &Fleet, except: &[HostId]) -> bool {
+/// The reservations of the `lost` hosts must take none from their container VMs.
+pub fn has_moved_reservations(cell: &Cell, before: &Fleet, lost: &[HostId]) -> bool {
     before
         .reservations()
-        .filter(|it| !except.contains(&it.place.host))
+        .filter(|it| !lost.contains(&it.place.host))
         .any(|it| cell.reservation_moves.get(&it.id).is_some_and(|at| *at > before.index()))
 }
 
@@ -102,13 +102,11 @@ pub fn drain(cell: &mut Cell) -> Result<(), Violation> {
 }
 
 /// Whether the leader has made moves that the prediction of a drain does not know: migrations for other causes,
-/// and retries for the reservations of earlier drains and of dead hosts, which race the drain for room.
+/// and retries for the reservations of earlier drains.
 pub fn is_disturbed(cell: &Cell, before: &Fleet) -> bool {
     let mut migrations = cell.fleet.migrations_ended_after(before.ended_migration_count());
-    let connected: Vec<_> = before.hosts().filter(|it| it.is_connected()).map(|it| it.id).collect();
     migrations.any(|it| it.reason.cause != Cause::Drain)
         || before.drains().next().is_some() && has_moved_reservations(cell, before, &[])
-        || has_moved_reservations(cell, before, &connected)
 }
 
 /// Applies the balancing advice as an operator would, starting each proposal after the previous one
